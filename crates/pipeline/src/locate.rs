@@ -160,8 +160,8 @@ impl HistoryRange {
     }
 }
 
-/// Returns whether an event reveals a restore from a disk snapshot, which keeps the timeline: it has an earlier position
-/// than the `last` event, but a later commit time.
+/// Returns whether an event reveals a restore from a disk snapshot, which keeps the timeline: it has an earlier
+/// position than the `last` event, but a later commit time.
 pub(crate) fn went_back(last: (&Position, Timestamp), (position, commit_time): (&Position, Timestamp)) -> bool {
     position.at_or_before(last.0) && commit_time.0 > last.1.0.saturating_add(COMMIT_SKEW)
 }

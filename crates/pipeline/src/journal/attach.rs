@@ -2,8 +2,9 @@
 //! the stream is opened: it continues, a new one begins, or the relay stops at a *gap* (a possible loss of events).
 //! Nothing here does I/O.
 //!
-//! A normal journal allows a *refill*: restoring lost messages at their old sequences. A *record-only* one, or *record*,
-//! only lists the events. The *head* is the journal's metadata: it covers the sequences from `floor` to `end`.
+//! A normal journal allows a *refill*: restoring lost messages at their old sequences. A *record-only* one, or
+//! *record*, only lists the events. The *head* is the journal's metadata: it covers the sequences from `floor` to
+//! `end`.
 
 use waljet_fault::Fault;
 
@@ -79,7 +80,8 @@ pub(super) fn attach(stored: &Stored, stream: &StreamState, opening: Opening<'_>
         {
             let (name, last, reach) = (&stream.name, stream.last, head.reach());
             Some(Attachment::Gap(stream_went_back(format!(
-                "stream {name:?} has lost messages: it ends at {last}, but its journal of published events ends at {reach}"
+                "stream {name:?} has lost messages: it ends at {last}, but its journal of published events ends at \
+                 {reach}"
             ))))
         }
         Stored::Normal(head, relation) => continue_normal(head, *relation, stream),

@@ -27,7 +27,8 @@ pub(super) enum NextPage {
 }
 
 impl PendingPages {
-    /// Adds entries. With `stay_together`, no page ends among them because it is full. Returns whether a page has ended.
+    /// Adds entries. With `stay_together`, no page ends among them because it is full. Returns whether a page has
+    /// ended.
     pub(super) fn extend(
         &mut self,
         entries: impl Iterator<Item = (JournalEntry, Option<Timestamp>)>,

@@ -92,8 +92,8 @@ impl Upkeep<'_> {
         pending().await
     }
 
-    /// Polls once: reconciles removals, detects replays, builds missing pages, stores the stream's settings, and expires
-    /// refilled messages.
+    /// Polls once: reconciles removals, detects replays, builds missing pages, stores the stream's settings, and
+    /// expires refilled messages.
     async fn poll(&mut self, now: Timestamp) -> Result<(), Fault> {
         let recorder = self.recorder;
         let state = recorder.reconcile_removals(now).await?;

@@ -128,9 +128,9 @@ impl SinkState {
     /// If the stream lost events that came before a new dead letter, and the journal lacked them, the source would send
     /// them again. They would then be parked behind that dead letter, although they are older.
     ///
-    /// The source never resends a dead letter, so one that was published without a plan must be in the journal before it
-    /// is closed. A cache (the built-in store of `waljet serve`) needs the same, because commands treat the end of its
-    /// journal as the end of the stream.
+    /// The source never resends a dead letter, so one that was published without a plan must be in the journal before
+    /// it is closed. A cache (the built-in store of `waljet serve`) needs the same, because commands treat the end of
+    /// its journal as the end of the stream.
     pub(crate) fn write_journal_before(&self, job: &StoreRequest) -> impl Future<Output = Result<(), Fault>> + use<> {
         let is_lanes = self.generation.mode == PublisherMode::Lanes;
         let needs_flush = |recorder: &Arc<Recorder>| match job {

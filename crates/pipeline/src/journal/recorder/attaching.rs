@@ -1,5 +1,6 @@
 //! Attaches the recorder to the stored *journal* (the index of published events) when the stream is opened: reads what
-//! [`attach`] needs, and carries out its decision. A *record* is a journal that lists the events without their sequences.
+//! [`attach`] needs, and carries out its decision. A *record* is a journal that lists the events without their
+//! sequences.
 
 use tracing::{debug, info};
 use waljet_fault::Fault;

@@ -1,6 +1,6 @@
 //! Looks for *holes*: messages that NATS has lost in the middle of the stream. It reads what [`reconcile`] needs, and
-//! writes the result to the *journal*, the index of published events. `StreamState::servers` identifies the current *run*
-//! of NATS, so a new value means a restart.
+//! writes the result to the *journal*, the index of published events. `StreamState::servers` identifies the current
+//! *run* of NATS, so a new value means a restart.
 
 use tokio::time::Instant;
 use tracing::warn;

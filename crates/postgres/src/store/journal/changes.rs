@@ -61,16 +61,9 @@ pub(super) fn statements(slot: &str, change: &JournalChange) -> Vec<String> {
             copies.iter().flat_map(|(replay, ranges)| [add_deleted(ranges), add_copies(slot, replay, ranges)]).collect()
         }
         JournalChange::GiveUp { gap, events, sequences } => {
-            // Add a note for the gap unless the last one is about it, and then add to that note's count of events.
-            // The JSON path `{-1,…}` selects the last note.
-            let is_new = format!("given_up #>> '{{-1,gave_up}}' IS DISTINCT FROM {}", quote_literal(gap));
-            let sum = format!("to_jsonb(coalesce((given_up #>> '{{-1,events}}')::bigint, 0) + {events})");
-            vec![
-                format!("{} AND {is_new}", set(add_given_up(gap, Some(0), &time(None)))),
-                set(format!("given_up = jsonb_set(given_up, '{{-1,events}}', {sum})")),
-                add_deleted(sequences),
-                set("holes = holes - deleted".to_owned()),
-            ]
+            let mut statements = note_given_up(slot, gap, *events);
+            statements.extend([add_deleted(sequences), set("holes = holes - deleted".to_owned())]);
+            statements
         }
         JournalChange::Compact(page) => vec![compact(slot, page)],
         JournalChange::Continue(created, refilled_to) => {
@@ -98,15 +91,7 @@ pub(super) fn statements(slot: &str, change: &JournalChange) -> Vec<String> {
             ))]
         }
         JournalChange::Index(floor) => {
-            let plain = |column: &str| format!("{column} = replace({column}, '{RECORD_SUFFIX}', '')");
-            let columns = format!(
-                "{}, {}, floor = {floor}, below_floor_at = CASE WHEN floor = {floor} THEN below_floor_at END, \
-                 settled_to = least(settled_to, {floor} - 1), refilled_to = 0, plan = NULL, servers = NULL, \
-                 deleted = '{{}}', missing = '{{}}', holes = '{{}}', copies = '{{}}'",
-                plain("stream"),
-                plain("stream_created")
-            );
-            vec![set(columns), format!("{remove_pages} AND last_sequence >= {floor}")]
+            vec![index(slot, *floor), format!("{remove_pages} AND last_sequence >= {floor}")]
         }
         JournalChange::Republished { mark, closed_gap, servers } => {
             let event = mark.event.map_or_else(|| "NULL".to_owned(), |event| quote_literal(&event.to_string()));
@@ -151,6 +136,29 @@ pub(super) fn remove_settled(slot: &str, last: u64) -> String {
          BETWEEN (SELECT min(last_sequence) FROM waljet.journal_page WHERE slot = {slot}) \
          AND (SELECT least({last}, floor - 1, settled_to)::bigint FROM waljet.journal WHERE slot = {slot})"
     )
+}
+
+/// Returns the statement that makes the row of a record-only journal that of a normal one with this floor.
+fn index(slot: &str, floor: u64) -> String {
+    let [stream, created] = ["stream", "stream_created"].map(|name| format!("replace({name}, '{RECORD_SUFFIX}', '')"));
+    let columns = format!(
+        "stream = {stream}, stream_created = {created}, floor = {floor}, \
+         below_floor_at = CASE WHEN floor = {floor} THEN below_floor_at END, \
+         settled_to = least(settled_to, {floor} - 1), refilled_to = 0, plan = NULL, servers = NULL, \
+         deleted = '{{}}', missing = '{{}}', holes = '{{}}', copies = '{{}}'"
+    );
+    update(slot, &columns)
+}
+
+/// Returns the statements that add a note for a gap unless the last one is about it, and then add to that note's count
+/// of events. The JSON path `{-1,…}` selects the last note.
+fn note_given_up(slot: &str, gap: &str, events: u64) -> Vec<String> {
+    let is_new = format!("given_up #>> '{{-1,gave_up}}' IS DISTINCT FROM {}", quote_literal(gap));
+    let sum = format!("to_jsonb(coalesce((given_up #>> '{{-1,events}}')::bigint, 0) + {events})");
+    vec![
+        format!("{} AND {is_new}", update(slot, &add_given_up(gap, Some(0), &time(None)))),
+        update(slot, &format!("given_up = jsonb_set(given_up, '{{-1,events}}', {sum})")),
+    ]
 }
 
 /// Returns the statement that adds the sequences of a replay's copies of events.
