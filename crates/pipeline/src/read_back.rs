@@ -14,11 +14,12 @@ mod reader;
 mod search;
 pub(crate) mod watermark;
 
+use std::collections::HashSet;
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
-use waljet_event::{Position, Timestamp};
+use waljet_event::{Lsn, Position, Timestamp};
 
 pub use self::foreign_id::ForeignId;
 pub use self::headers::StoredHeaders;
@@ -26,7 +27,7 @@ pub use self::lookups::{find_after, find_dead_letters, find_recent, read_copies}
 pub use self::reader::{HeaderReader, MAX_IDS, MAX_REORDERING, OnHeaders, ReadLimits, StreamExtent};
 pub use self::search::{FOREIGN_SEARCH_LIMIT, ReadBackScope, read_back};
 pub use self::watermark::LowWatermark;
-use crate::as_text;
+use crate::{IdDigest, as_text};
 
 /// How the sink recognizes an event among the stored messages, so that it does not publish the event again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,6 +44,20 @@ pub enum Matching {
     /// Like `Copies`, but among all messages, for a replay that resumes an earlier one. Each id takes 32 bytes of
     /// memory.
     AllCopies,
+}
+
+/// Which events are already stored, by id.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredIds {
+    /// The digests of their ids, combined [`with`](IdDigest::at) their transactions. A message without a position has
+    /// only the digest of its id, on a shared stream [combined](IdDigest::under) with its subject.
+    pub ids: HashSet<IdDigest>,
+    /// Up to which position the stream was read. `None` if it was read completely. Otherwise, later events may be
+    /// stored, too, and the next generation must be opened from the first of them.
+    pub through: Option<Position>,
+    /// Everything that was committed before this position is stored, whatever the stream contains now, according to the
+    /// stored checkpoint. Not set by the sink.
+    pub before: Option<Lsn>,
 }
 
 /// The cost of finding out which events a stream contains, and which information it no longer has.
@@ -139,7 +154,7 @@ fn seconds<S: Serializer>(value: &Duration, serializer: S) -> Result<S::Ok, S::E
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
-    use waljet_event::{History, Lsn};
+    use waljet_event::History;
 
     use super::*;
 

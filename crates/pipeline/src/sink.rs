@@ -7,11 +7,11 @@ use std::future::{Future, ready};
 use std::sync::Arc;
 
 use serde::Serialize;
-use waljet_event::{Lsn, Position};
+use waljet_event::Position;
 use waljet_fault::Fault;
 
 use crate::dead_letter::LetterSearch;
-use crate::{IdDigest, LowWatermark, OutboundMessage, ReadBack, StoredEvent, StreamMark};
+use crate::{IdDigest, LowWatermark, OutboundMessage, ReadBack, StoredEvent, StoredIds, StreamMark};
 
 /// An ordered publisher to one stream. Its messages cannot overtake each other.
 ///
@@ -183,20 +183,6 @@ pub struct Placement {
 impl Placement {
     /// A message that is stored alone.
     pub(crate) const ALONE: Self = Self { first: true, last: true, whole: true };
-}
-
-/// Which events are already stored, by id.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoredIds {
-    /// The digests of their ids, combined [`with`](IdDigest::at) their transactions. A message without a position has
-    /// only the digest of its id, on a shared stream [combined](IdDigest::under) with its subject.
-    pub ids: HashSet<IdDigest>,
-    /// Up to which position the stream was read. `None` if it was read completely. Otherwise, later events may be
-    /// stored, too, and the next generation must be opened from the first of them.
-    pub through: Option<Position>,
-    /// Everything that was committed before this position is stored, whatever the stream contains now, according to the
-    /// stored checkpoint. Not set by the sink.
-    pub before: Option<Lsn>,
 }
 
 /// How a sink keeps messages from overtaking each other.

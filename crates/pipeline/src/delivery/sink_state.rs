@@ -53,6 +53,9 @@ use crate::{
 /// How often the loop runs when nothing happens.
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often a wait for the source rechecks its condition.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+
 /// How long to wait before a rejected event is sent again: a limit of NATS may have been raised.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 

@@ -10,8 +10,7 @@ use tokio::time::sleep;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
-use super::SinkState;
-use super::opening::RECHECK_INTERVAL;
+use super::{RECHECK_INTERVAL, SinkState};
 use crate::delivery::window::WindowEntry;
 use crate::{Opened, database_went_back};
 

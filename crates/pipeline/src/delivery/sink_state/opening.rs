@@ -13,17 +13,14 @@ use tracing::{debug, info, warn};
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
 
-use super::SinkState;
 use super::generation::Generation;
 use super::lost_commit::CommitCheck;
+use super::{RECHECK_INTERVAL, SinkState};
 use crate::diagnosis::{check_tail, other_cluster};
 use crate::{Checkpoint, Confirmed, Identity, Opened, PublisherMode, StoredEvent, StreamMark, database_went_back};
 
 /// How long to wait for the server's WAL to reach the stream's last event. The source polls the WAL's end every second.
 const TAIL_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How often a wait for the source rechecks its condition.
-pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What is known since this relay took over the slot. After another relay had the slot, a new value replaces this one.
 #[derive(Debug, Default)]

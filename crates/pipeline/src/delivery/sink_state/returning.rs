@@ -25,10 +25,9 @@ use waljet_event::{Position, headers};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault};
 
-use super::SinkState;
 use super::acks::same_id;
 use super::dead_letters::{DeadLetterTracker, InTransit};
-use super::opening::RECHECK_INTERVAL;
+use super::{RECHECK_INTERVAL, SinkState};
 use crate::dead_letter::{EventIdentity, LetterSearch, StoreRequest, StoreResponse};
 use crate::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, SAME_ID};
 use crate::{
