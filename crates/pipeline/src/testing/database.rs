@@ -212,6 +212,11 @@ impl SimulatedDatabase {
         keep
     }
 
+    /// Moves the commit times of the transactions that replaced lost ones, as if each restore had taken this long.
+    pub fn delay_rewritten_commits(&self, micros: i64) {
+        self.lock().rewritten.values_mut().for_each(|at| *at += micros);
+    }
+
     /// Removes the table from the publication, commits an event, and adds the table again. Does nothing if the WAL has
     /// no space before the next scheduled transaction.
     pub fn commit_unpublished(&self, id: &str) {

@@ -207,13 +207,17 @@ async fn restore_a_snapshot(seed: u64) -> Vec<String> {
     let slot = world.database.slot_confirmed();
     world.relay(seed.is_multiple_of(3), sleep(second)).await;
     world.database.go_back(wal_end);
+    world.database.delay_rewritten_commits(60_000_000);
     world.database.forget(slot);
     world.checkpoints.restore(&snapshot);
+    // The messages in flight arrive.
+    sleep(Duration::from_secs(1)).await;
     let stored = world.broker.by_sequence();
     let code = world.try_relay(true, sleep(Duration::from_secs(20))).await.err().map(|fault| fault.code);
     let has_gap = world.checkpoints.stored().unwrap().gap.is_some();
-    let is_right = code == Some(DATABASE_CHANGED) && has_gap && world.broker.by_sequence() == stored;
-    Vec::from_iter((!is_right).then(|| format!("ended with {code:?}; gap stored: {has_gap}")))
+    let published = world.broker.by_sequence().len() - stored.len();
+    let is_right = code == Some(DATABASE_CHANGED) && has_gap && published == 0;
+    Vec::from_iter((!is_right).then(|| format!("ended with {code:?}; gap stored: {has_gap}; published: {published}")))
 }
 
 fn check<F: Future<Output = Vec<String>>>(run: impl Fn(u64) -> F + Sync) {

@@ -4,7 +4,8 @@
 //! (the *tail*) is then after the checkpoint. After a crash of the relay, the slot sends that transaction again, even if
 //! its rows were deleted. After a restore, the slot passes its position without sending it.
 //!
-//! New events may reuse the ids of the lost ones, so nothing is published until the source has reached the tail.
+//! New events may reuse the ids of the lost ones, so nothing is published until the source has reached the tail. If the
+//! window fills first, the commit times of its events show the restore.
 
 use tokio::time::sleep;
 use waljet_event::{Lsn, Position, Timestamp};
@@ -67,18 +68,10 @@ impl SinkState {
         };
         self.takeover.commits.expected = Some((tail, time));
         self.check_tail_commit()?;
+        // With a full window, the source gets no further before events leave it. The check then goes on meanwhile.
         let is_full = |state: &Self| state.items.is_empty() && state.budget.is_full();
         while self.takeover.commits.expected.is_some() && self.deadline.is_none() && !is_full(self) {
             self.run_while_receiving(sleep(RECHECK_INTERVAL)).await?;
-        }
-        // The source cannot get further before events leave the window. But an event that precedes the tail in the WAL
-        // cannot have been committed long after it.
-        let is_newer = |entry: &WindowEntry| {
-            time.is_some_and(|time| entry.commit_time.0 > time.0.saturating_add(COMMIT_TIME_TOLERANCE))
-                && !opened.stored.contains(entry)
-        };
-        if self.takeover.commits.expected.is_some() && self.received_events().any(is_newer) {
-            return Err(lost(tail));
         }
         Ok(())
     }
@@ -89,14 +82,18 @@ impl SinkState {
         let is_reached = self.window.last_mark() > tail.commit_lsn
             || self.takeover.last_admitted.is_some_and(|last| last.commit_lsn >= tail.commit_lsn);
         if !is_reached {
-            return Ok(());
+            // An event that precedes the tail in the WAL cannot have been committed long after it.
+            let newest = self.window.newest().map(|entry| entry.commit_time.0.saturating_sub(COMMIT_TIME_TOLERANCE));
+            let is_newer = time.is_some_and(|time| newest > Some(time.0));
+            return if is_newer { Err(lost(tail)) } else { Ok(()) };
         }
         // A new transaction can have the same LSN, but not the same time.
         let is_tail = |entry: &WindowEntry| {
             entry.position.commit_lsn == tail.commit_lsn && time.is_none_or(|time| time == entry.commit_time)
         };
         let dropped = std::mem::take(&mut self.takeover.commits).dropped;
-        if dropped.contains(&tail.commit_lsn) || self.received_events().any(is_tail) { Ok(()) } else { Err(lost(tail)) }
+        let mut entries = (self.window.front()..self.window.end()).filter_map(|number| self.window.get(number));
+        if dropped.contains(&tail.commit_lsn) || entries.any(is_tail) { Ok(()) } else { Err(lost(tail)) }
     }
 
     /// Returns the tail with its commit time, if the slot must send it. A tail from another timeline, or past the end
@@ -112,11 +109,6 @@ impl SinkState {
         // The checkpoint knows the tail if an earlier relay has checked it, or if an operator has accepted its loss.
         let is_known = self.stream.as_ref().is_some_and(|seen| seen.includes(&opened.created, tail));
         (is_sent_by_slot && !is_known && time < Some(started?)).then_some((position, time))
-    }
-
-    fn received_events(&self) -> impl Iterator<Item = &WindowEntry> {
-        let entries = (self.window.front()..self.window.end()).filter_map(|number| self.window.get(number));
-        entries.filter(|entry| entry.dead_letter.is_none())
     }
 }
 
