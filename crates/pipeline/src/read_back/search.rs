@@ -10,8 +10,9 @@
 //! ```
 //!
 //! Any earlier relay may have used `lanes` mode, in which up to a full window of later events is stored before an
-//! event. So the read starts one full window of the relay's events before the result of that search, no matter how
-//! many messages from other publishers are among them, and also if the tail is before `from`.
+//! event. In every mode, the same happens to an event that was on its way to the dead letters at a crash. So the read
+//! starts one full window of the relay's events before the result of that search, no matter how many messages from
+//! other publishers are among them, and also if the tail is before `from`.
 
 use std::ops::{ControlFlow, RangeInclusive};
 

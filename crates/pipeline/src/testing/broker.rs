@@ -77,9 +77,10 @@ struct State {
     fence: Fence,
     faults: BrokerFaults,
     random: fastrand::Rng,
-    /// The limits of a read-back, once any generation has let events overtake each other.
+    /// The limits of a read-back, once events have overtaken each other.
     limits: ReadLimits,
-    /// Whether a generation has let events overtake each other.
+    /// Whether an event was stored after a later one. Besides `lanes` mode, a crash does that to an event that was on
+    /// its way to the dead letters.
     has_reordered: bool,
     /// Whether the stream also stores the subjects of other publishers.
     is_shared: bool,
@@ -595,6 +596,7 @@ impl State {
 
     fn append(&mut self, message: SimulatedMessage, batch: u64, now: Instant) {
         let SimulatedMessage { id, position, commit_time, split, late } = message;
+        self.has_reordered |= !late && self.tail().is_some_and(|tail| position.at_or_before(&tail.position));
         let (digest, position) = (IdDigest::of(&id), Some(position));
         self.seen.insert(id.clone(), (now, self.stream.len() as u64 + 1));
         self.stream.push(StoredMessage { id, digest, position, commit_time, batch, split, late, removed: false });

@@ -203,7 +203,6 @@ impl SimulatedSink {
             seen.check(&StreamSample { now: mark.clone(), found, has_removed })?;
         }
         state.generations += 1;
-        state.has_reordered |= state.fence == Fence::OnePerKey;
         let is_serial = self.keeps_total_order && state.fence == Fence::OnePerKey;
         self.fence = if is_serial { Fence::OneInFlight } else { state.fence };
         self.generation = Some(state.generations);
