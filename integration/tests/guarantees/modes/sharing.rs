@@ -101,7 +101,7 @@ async fn events_of_another_cluster_on_the_same_subjects_are_reported_before_anyt
         detected.err
     );
     ensure!(detected.out.contains("shared = true") && detected.err.contains("in commit order"), "{}", detected.err);
-    found(&second, CODE).await?.says(&["another PostgreSQL cluster", "outbox.>"]);
+    found(&second, CODE).await?.says(&["another PostgreSQL cluster", "stream \"OUTBOX\""]);
     fails(&second, &["init", "--backfill"], 4, CODE).await?;
     until_true(&second, "NOT EXISTS (SELECT FROM pg_publication) AND NOT EXISTS (SELECT FROM pg_replication_slots)")
         .await
@@ -179,7 +179,7 @@ async fn an_event_whose_id_another_publisher_has_taken_is_a_dead_letter_in_each_
     publish(&rig, "billing.paid", "3").await?;
     commit(&rig, 1, 10).await?;
     let backfill = run_cli(&rig, &["init", "--backfill"]).await?;
-    ensure!(backfill.code == 0 && backfill.err.contains("1 dead letter"), "{}", backfill.err);
+    ensure!(backfill.code == 3 && backfill.err.contains("1 dead letter"), "{}", backfill.err);
     let (mut last, mut taken) = (10, vec![3]);
     for mode in ["fast", "lanes", "serial"] {
         rig.set("publisher.mode", mode)?;
