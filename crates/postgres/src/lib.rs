@@ -32,7 +32,9 @@ pub mod timers;
 pub use accepted_gaps::{accepted_gaps, add_given_up, notes_of_given_up};
 pub use connect::conninfo::Conninfo;
 pub use connect::fence::Fence;
-pub use connect::identify::{identify, identify_preferring_sql, last_position, switch_points, timeline_start};
+pub use connect::identify::{
+    identify, identify_preferring_sql, last_position, primary_wal_end, switch_points, timeline_start,
+};
 pub use connect::options::{ConnectOptions, SslMode};
 pub use connect::pinned::PinnedSession;
 pub use connect::queries::SqlSession;

@@ -24,9 +24,11 @@ use std::time::Duration;
 
 use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
+use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{InheritedSettings, RefillNote, StreamOfJournal};
 use waljet_pipeline::journal::{
-    EntryOrigin, Head, Holes, IdRule, Journal, JournalChange, JournalReader, OutboxRows, Recorder, find_holes,
+    EntryOrigin, Head, Holes, IdRule, Journal, JournalChange, JournalReader, OutboxRows, Recorder, can_refill,
+    find_holes,
 };
 use waljet_postgres::{JournalTable, SharedConnection};
 
@@ -256,8 +258,20 @@ pub fn covers_stream(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
 /// Returns whether a journal has every event that the checkpoint counts as stored, from its floor on.
 async fn reaches_checkpoint(config: &RelayOptions, journal: &JournalTable, head: Option<&Head>) -> Result<bool, Fault> {
     let last = checkpointed_sequence(config).await?;
-    let has_end = head.is_some_and(|head| head.stream == config.stream.stream && head.end >= last);
-    Ok(last == 0 || has_end && journal.last_missing(last).await?.is_none())
+    let Some(head) = head.filter(|head| last > 0 && head.end >= last) else { return Ok(last == 0) };
+    Ok(is_of_stream(config, journal, head).await? && journal.last_missing(last).await?.is_none())
+}
+
+/// Returns whether a journal belongs to the configured stream. A promoted mirror has another name, but the same events.
+async fn is_of_stream(config: &RelayOptions, journal: &JournalTable, head: &Head) -> Result<bool, Fault> {
+    if head.stream == config.stream.stream {
+        return Ok(true);
+    }
+    let stream = StreamOfJournal::connect(&config.nats, &config.stream).await?;
+    match can_refill(journal, head, &stream, waljet_job::now()).await {
+        Err(fault) if fault.code == STREAM_MISSING => Ok(false),
+        can_refill => can_refill,
+    }
 }
 
 /// Returns the last stream sequence that the checkpoint counts as stored, or 0.

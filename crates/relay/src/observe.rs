@@ -1,6 +1,6 @@
 //! Reads the [`Facts`] from which [`diagnose`] decides what is damaged. It changes nothing, and decides nothing.
 
-use waljet_event::{Lsn, Position};
+use waljet_event::Position;
 use waljet_fault::{Action, Fault, Remedy};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::diagnosis::{
@@ -121,14 +121,8 @@ async fn server(config: &RelayOptions, facts: &Facts) -> Result<ServerFacts, Fau
     // A role without `REPLICATION` cannot read them, and then learns nothing about other timelines.
     let switch_points =
         if has_other_timeline { waljet_postgres::switch_points(connect, history.timeline).await.ok() } else { None };
-    Ok(ServerFacts { history, wal_end: wal_end(config).await, switch_points })
-}
-
-/// Reads where the WAL ends, without writing any.
-async fn wal_end(config: &RelayOptions) -> Option<Lsn> {
-    let session = SqlSession::read_only(&config.source.connect).await.ok()?;
-    let query = "SELECT pg_current_wal_insert_lsn()::text WHERE NOT pg_is_in_recovery()";
-    session.first_column("find the end of the WAL", query).await.ok()?.first()?.parse().ok()
+    let wal_end = waljet_postgres::primary_wal_end(connect).await.ok().flatten();
+    Ok(ServerFacts { history, wal_end, switch_points })
 }
 
 /// Returns whether neither a round of polling nor a checkpoint is recorded after an event.

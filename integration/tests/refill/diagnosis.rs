@@ -20,6 +20,8 @@ async fn with_ten_events(settings: &[(&str, &str)]) -> Result<Rig> {
     rig.up().await?;
     insert(&rig, 1..=10).await?;
     until_journaled(&rig, 10).await?;
+    // Without a record, a repair cannot tell that no consumer was lost.
+    until_recorded(&rig, "exists($.consumers)").await?;
     Ok(rig)
 }
 
@@ -37,21 +39,17 @@ async fn replace_stream(rig: &Rig, name: &str) -> Result<()> {
     Ok(())
 }
 
-async fn all_report_the_loss(rig: &mut Rig) -> Result<()> {
-    found(rig, "stream-went-back").await?.hints(&["waljet repair --yes"]);
-    for command in ["status", "repair"] {
-        let output = run_cli(rig, &[command]).await?;
-        ensure!(output.code == 4 && output.out.contains("[stream-went-back]"), "{}{}", output.out, output.err);
-    }
-    run_ends(rig, 4, "stream-went-back").await.map(drop)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn check_reports_a_recreated_stream_before_a_relay_has_seen_it() -> Result<()> {
     let mut rig = with_ten_events(&[]).await?;
     stop(&mut rig).await?;
     replace_stream(&rig, STREAM).await?;
-    all_report_the_loss(&mut rig).await?;
+    found(&rig, "stream-went-back").await?.hints(&["waljet repair --yes"]);
+    for command in ["status", "repair"] {
+        let output = run_cli(&rig, &[command]).await?;
+        ensure!(output.code == 4 && output.out.contains("[stream-went-back]"), "{}{}", output.out, output.err);
+    }
+    run_ends(&mut rig, 4, "stream-went-back").await?;
     repair(&rig, &[]).await?;
     assert_eq!((rig.stored().await?, run_cli(&rig, &["check"]).await?.code), (10, 0));
     Ok(())
@@ -86,14 +84,16 @@ async fn a_stream_with_another_name_is_a_gap_only_if_it_ends_before_the_last_eve
             nats.publish_with_headers(message.subject, headers, message.payload.into()).await?.await?;
         }
         rig.set("nats.stream", "PROMOTED")?;
-        if copied > 0 {
-            all_report_the_loss(&mut rig).await?;
-            repair(&rig, &[]).await?;
-            assert_eq!(nats.get_stream("PROMOTED").await?.cached_info().state.messages, 10);
+        for (command, code) in [("check", 0), ("status", 4), ("repair", 4)] {
+            let output = run_cli(&rig, &[command]).await?;
+            let is_right =
+                output.out.contains("[stream-went-back]") == (copied > 0) && (copied == 0 || output.code == code);
+            ensure!(is_right, "{command} after {copied}, {}: {}{}", output.code, output.out, output.err);
         }
-        assert_eq!(run_cli(&rig, &["check"]).await?.code, 0);
+        // The relay restores the end of a mirror as that of any stream.
         rig.start_relay()?;
         rig.ready().await?;
+        assert_eq!(nats.get_stream("PROMOTED").await?.cached_info().state.messages, if copied > 0 { 10 } else { 0 });
     }
     Ok(())
 }

@@ -318,13 +318,13 @@ fn each_authority_closes_only_its_gaps() {
 
 #[test]
 fn lost_events_come_back_only_as_announced_and_never_repeat_a_history_unattended() {
-    let planned = |flags, keeps_sequences, unpositioned: &[&str], by_tables: &[&str]| {
+    let planned = |flags: Flags, keeps_sequences, unpositioned: &[&str], by_tables: &[&str]| {
         let names = |names: &[&str]| names.iter().map(ToString::to_string).collect();
         let (unpositioned, unpositioned_by_tables) = (names(unpositioned), names(by_tables));
         let restoration =
             Some(Restoration { keeps_sequences, needs_decision: false, unpositioned, unpositioned_by_tables });
         let plan = plan(&Diagnosis { causes: vec![Cause::StreamWentBack], restoration, ..Diagnosis::default() }, flags);
-        assert_eq!(plan.refusal.is_some(), plan.steps.is_empty());
+        assert_eq!(plan.refusal.is_some(), plan.steps.is_empty() && flags.authority != Authority::Nobody);
         plan.has(Step::Refill).then_some((plan.may_republish, plan.may_fall_back))
     };
     let (setting, operator) = (flags(Authority::Setting), flags(Authority::Operator));

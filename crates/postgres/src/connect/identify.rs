@@ -66,6 +66,18 @@ pub fn last_position(connect: &ConnectOptions) -> BoxFuture<'_, Result<(History,
     })
 }
 
+/// Reads where the WAL ends, without writing any. `None` on a standby, which may not have replayed everything yet, and
+/// on a server that rejects the WAL functions.
+pub fn primary_wal_end(connect: &ConnectOptions) -> BoxFuture<'_, Result<Option<Lsn>, Fault>> {
+    Box::pin(async move {
+        let control = ControlConnection::connect(connect).await?;
+        if control.standby || control.wal != WalFunctions::Allowed {
+            return Ok(None);
+        }
+        Ok(Some(identify_by_sql(&control, "pg_current_wal_insert_lsn()").await?.1))
+    })
+}
+
 /// Like [`identify`], for the server of this control connection.
 pub(crate) async fn identify_at(connect: &ConnectOptions, control: &ControlConnection) -> Result<History, Fault> {
     Ok(identify_with_end(connect, control).await?.0)
