@@ -91,7 +91,8 @@ pub(super) async fn verdict(site: &mut Site) -> Result<(bool, Report)> {
             let names_it = |output: &CliOutput| format!("{}{}", output.out, output.err).contains(&format!("[{code}]"));
             let agree = check.code == 3
                 && names_it(&check)
-                && [3, 4].contains(&status.code)
+                // `status` cannot read a stream that is missing, and so fails.
+                && status.code == if code == "stream-missing" { 1 } else { 4 }
                 && names_it(&status)
                 && plan.each("found", "code").contains(&code.as_str());
             ensure!(agree, "the relay has stopped at {code}, but:\n{answers}");
@@ -104,7 +105,7 @@ pub(super) async fn verdict(site: &mut Site) -> Result<(bool, Report)> {
 }
 
 /// Starts a relay, and returns the code of the fault at which it stops, or `None` once it has published everything.
-async fn run(site: &mut Site) -> Result<Option<String>> {
+pub(super) async fn run(site: &mut Site) -> Result<Option<String>> {
     let (end, client) = (wal_end(&site.rig).await?, connect(&site.rig.postgres.url()).await?);
     let is_published = format!(
         "SELECT FROM pg_replication_slots, waljet.checkpoint
@@ -115,7 +116,8 @@ async fn run(site: &mut Site) -> Result<Option<String>> {
     wait_for("the relay to publish or to stop", LIMIT, async || {
         if site.rig.relay()?.ended()?.is_some() {
             let log = site.rig.log().split_off(earlier_log);
-            let error = log.lines().rfind(|line| line.starts_with("error: ")).context("no error was printed")?;
+            // Later errors say why the relay has not closed that gap by itself.
+            let error = log.lines().find(|line| line.starts_with("error: ")).context("no error was printed")?;
             let code = error.rsplit_once('[').map(|(_, code)| code.trim_end_matches(']').to_owned());
             return Ok(Some(code));
         }
