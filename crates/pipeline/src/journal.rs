@@ -77,7 +77,7 @@ pub use self::page::{EntryOrigin, JournalEntry, JournalPage, PageSource};
 pub use self::placement::{ConsumerFacts, Obstacle, Placement, Sequences, StreamLoss, place};
 pub use self::reader::JournalReader;
 pub use self::recorder::{JournalView, Recorder};
-pub use self::refill::{Refill, RefillBlockReason, RefillPolicy, RefillProgress, can_refill};
+pub use self::refill::{Refill, RefillBlockReason, RefillPolicy, RefillProgress, can_refill, refill_gap};
 pub use self::remains::{Remains, count_foreign, foreign_subjects};
 pub use self::removals::{Holes, LISTED, accept_holes, find_holes};
 pub use self::republish::{Republication, consumed_or_lost, lost_end};

@@ -171,7 +171,9 @@ pub(crate) async fn add_restoration(config: &RelayOptions, facts: &mut Facts) {
         let unpositioned_by_tables = durables::unpositioned(config, Sequences::Unknown).await?;
         let reached = facts.stream.known().map_or(0, |sample| sample.now.last_sequence);
         let is_new = reached == 0 && (facts.stream.known().is_none() || journal::is_stream_replaced(config).await?);
-        let needs_decision = is_new || journal::without_rows(config, reached).await? != Some(0);
+        let needs_decision = is_new
+            || journal::without_rows(config, reached).await? != Some(0)
+            || journal::foreign_messages(config, reached).await? > 0;
         Ok(Some(Restoration { keeps_sequences, needs_decision, unpositioned, unpositioned_by_tables }))
     };
     facts.restoration = read.await.into();

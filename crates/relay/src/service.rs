@@ -160,6 +160,7 @@ impl<'a> RelayService<'a> {
     /// Returns what this relay may repair.
     fn flags(&self) -> Flags {
         let authority = match self.on_gap {
+            OnGap::CatchUp if self.repair_target.is_some() => Authority::Repair,
             OnGap::CatchUp => Authority::Operator,
             OnGap::CatchUpUnattended => Authority::Setting,
             _ if self.config.catches_up => Authority::Setting,

@@ -168,7 +168,9 @@ async fn the_journal_and_the_dead_letter_of_a_shared_stream_of_format_15_are_pub
     rig.init().await?;
     let jetstream = broker(&rig).await?;
     jetstream.delete_stream(STREAM).await?;
-    succeeds(&rig, "repair --yes").await?;
+    // The fixture has no record of the stream's consumers.
+    let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
+    assert_eq!((repaired.code, repaired.out.contains("without a record")), (3, true), "{}", repaired.out);
     let ids = texts(&shop, "SELECT id::text FROM outbox ORDER BY seq").await?;
     assert_eq!(stored_ids(&rig.nats.url(), STREAM).await?, ids[..3]);
 

@@ -20,8 +20,6 @@ async fn with_ten_events(settings: &[(&str, &str)]) -> Result<Rig> {
     rig.up().await?;
     insert(&rig, 1..=10).await?;
     until_journaled(&rig, 10).await?;
-    // Without a record, a repair cannot tell that no consumer was lost.
-    until_recorded(&rig, "exists($.consumers)").await?;
     Ok(rig)
 }
 
@@ -149,5 +147,24 @@ async fn a_repair_takes_the_events_of_deleted_rows_from_the_retained_wal() -> Re
     ensure!(plan.code == 4 && !plan.out.contains("without a row"), "{}{}", plan.out, plan.err);
     repair(&rig, &[]).await?;
     assert_eq!(by_sequence(&rig.nats.url()).await?, before);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_that_continues_an_interrupted_one_reports_what_that_has_given_up() -> Result<()> {
+    let mut rig = with_ten_events(&[]).await?;
+    stop(&mut rig).await?;
+    sql_on(&rig, "DELETE FROM outbox WHERE seq = 2").await?;
+    lose_disk(&rig.nats).await?;
+    // The last step of the refill fails, after the stream has received all its messages.
+    let fail = "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE EXCEPTION ''a test''; END';
+        CREATE TRIGGER fail BEFORE UPDATE ON waljet.checkpoint FOR EACH ROW
+        WHEN (OLD.gap IS NOT NULL AND NEW.gap IS NULL) EXECUTE FUNCTION fail()";
+    sql_on(&rig, fail).await?;
+    let interrupted = run_cli(&rig, &["repair", "--yes"]).await?;
+    ensure!([1, 4].contains(&interrupted.code) && rig.stored().await? == 9, "{}{}", interrupted.out, interrupted.err);
+    sql_on(&rig, "DROP FUNCTION fail CASCADE").await?;
+    let output = run_cli(&rig, &["repair", "--yes"]).await?;
+    ensure!(output.code == 3 && output.out.contains("an earlier refill"), "{}{}", output.out, output.err);
     Ok(())
 }

@@ -17,7 +17,7 @@ use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{Exit, Failure, Job};
 use waljet_pipeline::diagnosis::{Authority, Cause, Diagnosis, Fact, Flags, Plan, Step, Verdict, plan};
 use waljet_pipeline::error::PUBLICATION_CHANGED;
-use waljet_pipeline::journal::Holes;
+use waljet_pipeline::journal::{Holes, refill_gap};
 use waljet_postgres::SharedControlConnection;
 use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING};
 use waljet_postgres::timers::Timers;
@@ -30,7 +30,9 @@ use waljet_relay::{RelayOptions, journal};
 use super::servers::running_relay;
 use super::{Repair, RepairRequest, StepKind, names};
 use crate::admission::{Applicant, admit};
+use crate::consumers::given_up;
 use crate::error::MAY_BE_COPY;
+use crate::problem::SystemPart;
 use crate::streams::Streams;
 use crate::{copy, served};
 
@@ -78,7 +80,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
         // The built-in server starts empty every time, so its stream needs no repair.
         if !relay.has_own_broker {
             let RepairRequest { replaces_stream, accepts_gap, .. } = request;
-            let flags = Flags { authority: Authority::Operator, replaces_stream, accepts_gap, ..Flags::default() };
+            let flags = Flags { authority: Authority::Repair, replaces_stream, accepts_gap, ..Flags::default() };
             let plan = plan(&diagnosis, flags);
             let after_checkpoint = |holes: &Holes| needs_table && holes.last_sequence > diagnosis.confirmed_sequence;
             let is_republished = holes.as_ref().is_some_and(after_checkpoint);
@@ -86,6 +88,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
             repair.awaits_refill = plan.has(Step::CreateStream) || diagnosis.has_lost_messages();
             if repair.awaits_refill {
                 Box::pin(repair.predict_refill(config, plan.has(Step::CreateStream))).await?;
+                repair.add_given_up(relay, diagnosis.confirmed_sequence).await?;
                 Box::pin(repair.plan_durable_consumers(relay)).await?;
             }
         }
@@ -260,6 +263,19 @@ impl Repair {
         let inherited = journal::for_new_stream(relay).await?;
         self.copiers = waljet_jetstream::copiers(&relay.nats, name, ">".into(), inherited.as_ref()).await?;
         self.copiers.retain(Copier::repeats_refill);
+        Ok(())
+    }
+
+    /// Adds the messages that an interrupted refill up to the sequence `confirmed` has already left out. The prediction
+    /// covers only the sequences after the stream's present end.
+    async fn add_given_up(&mut self, relay: &RelayOptions, confirmed: u64) -> Result<(), Fault> {
+        if !self.keeps_sequences {
+            return Ok(());
+        }
+        let (notes, name) = (given_up::read_of(&relay.source.connect, SystemPart::Relay).await?, refill_gap(confirmed));
+        if notes.iter().any(|note| note.gap == name) {
+            self.losses.push_certain("the messages without a row that an earlier refill has left out".into());
+        }
         Ok(())
     }
 

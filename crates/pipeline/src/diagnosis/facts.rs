@@ -156,7 +156,7 @@ pub struct HoleFacts {
 pub struct Restoration {
     /// Whether they get their old sequences.
     pub keeps_sequences: bool,
-    /// Whether the stream is new and empty, so that it may be on the wrong server, or some events cannot come back.
+    /// Whether the stream is new and empty, so that it may be on the wrong server, or some messages cannot come back.
     pub needs_decision: bool,
     /// The recorded durable consumers that cannot be positioned, and so would receive acknowledged events again.
     pub unpositioned: Vec<String>,

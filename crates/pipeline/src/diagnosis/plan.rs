@@ -15,7 +15,9 @@ pub enum Authority {
     Nobody,
     /// `postgres.on_gap` or `waljet serve`, in advance. No operator has seen this incident.
     Setting,
-    /// An operator, with `waljet repair` or `waljet run --catch-up`.
+    /// An operator who has seen the plan of `waljet repair`.
+    Repair,
+    /// An operator, with `waljet run --catch-up`, which announces nothing.
     Operator,
 }
 
@@ -115,7 +117,11 @@ pub fn plan(diagnosis: &Diagnosis, flags: Flags) -> Plan {
     let may_differ = match flags.authority {
         Authority::Nobody if restoration.needs_decision || !restoration.keeps_sequences => return Plan::default(),
         Authority::Setting => restoration.unpositioned_by_tables.is_empty(),
-        _ => !flags.keeps_sequences,
+        // The tables may replace the journal only if that harms no consumer which the plan has promised to position.
+        Authority::Repair => {
+            !flags.keeps_sequences && restoration.unpositioned_by_tables.len() <= restoration.unpositioned.len()
+        }
+        Authority::Nobody | Authority::Operator => true,
     };
     let may_republish = may_differ || !restoration.keeps_sequences;
     Plan { steps, may_republish, may_fall_back: may_catch_up && may_differ, refusal: None }

@@ -306,8 +306,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             on_progress(RefillProgress { done: reached.saturating_sub(first), total: end.saturating_sub(first) });
         };
         let mut publisher = RefillPublisher::new(&mut self.sink, self.stream, state.last, state.is_empty());
-        publisher.journal =
-            writes_journal.then_some((self.journal, format!("not-refilled-{}", attempt.options.confirmed)));
+        publisher.journal = writes_journal.then_some((self.journal, refill_gap(attempt.options.confirmed)));
         let walked = async { Ok(walk.run(self.journal, &mut self.originals, plan, end).await?) };
         let ended = tokio::try_join!(walked, publisher.run(step_receiver, report_progress));
         if matches!(ended, Err(Interruption::NotStored | Interruption::TooLarge(..))) {
@@ -394,6 +393,12 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             );
         }
     }
+}
+
+/// Returns the name under which a refill up to the sequence `confirmed` records the messages that it gives up.
+#[must_use]
+pub fn refill_gap(confirmed: u64) -> String {
+    format!("not-refilled-{confirmed}")
 }
 
 /// The parameters of one attempt.

@@ -197,9 +197,8 @@ impl<R: Relay> Repair<'_, R> {
 
     /// Plans from the current facts. The inner error says why it is unknown what a refill would do to consumers.
     async fn current_plan(&mut self) -> Result<Result<Plan, Fault>, R::End> {
-        let Flags { authority, keeps_sequences, .. } = self.options.flags;
         // Nothing else in a plan depends on how the events come back.
-        if authority != Authority::Setting && !keeps_sequences {
+        if !matches!(self.options.flags.authority, Authority::Setting | Authority::Repair) {
             return Ok(Ok(self.plan(Diagnosis::default())));
         }
         let facts = Box::pin(self.relay.observe()).await?;
@@ -221,8 +220,8 @@ impl<R: Relay> Repair<'_, R> {
     /// Returns the fault for a refill that is impossible or not allowed, with a hint that fits the reason.
     fn refusal(&self, reason: RefillBlockReason) -> Fault {
         let hint = match reason {
-            // The next plan of `waljet repair` may promise the old sequences again.
-            _ if self.options.flags.keeps_sequences => hint!(
+            // The next plan of `waljet repair` may promise the same again.
+            _ if self.options.flags.authority == Authority::Repair => hint!(
                 "nothing was published in another way than planned; {} shows the plan that is possible now, and {} \
                  publishes the lost events at new sequences if necessary",
                 command("repair"),

@@ -335,7 +335,10 @@ fn lost_events_come_back_only_as_announced_and_never_repeat_a_history_unattended
     assert_eq!(planned(operator, false, &["mail"], &["mail"]), Some((true, true)));
     assert!(planned(flags(Authority::Nobody), true, &[], &[]).is_some());
     assert_eq!(planned(flags(Authority::Nobody), false, &[], &[]), None);
-    let announced = Flags { keeps_sequences: true, ..operator };
+    let repair = flags(Authority::Repair);
+    assert_eq!(planned(repair, false, &[], &["mail"]), Some((true, false)));
+    assert_eq!(planned(repair, false, &["mail"], &["mail"]), Some((true, true)));
+    let announced = Flags { keeps_sequences: true, ..repair };
     assert_eq!(planned(announced, true, &[], &[]), Some((false, false)));
     assert_eq!(planned(announced, false, &[], &[]), None);
 }

@@ -77,7 +77,7 @@ async fn a_blocked_refill_is_replaced_only_if_nothing_else_was_announced() {
     let blocked = Some(RefillBlockReason::NotCovered(1));
     let script = || Script { gaps: [STREAM_WENT_BACK].into(), blocked, ..Script::default() };
     assert_eq!(run(script(), Authority::Operator, false).await, ("restore catch-up".to_owned(), None));
-    assert_eq!(run(script(), Authority::Operator, true).await, ("refill".to_owned(), Some(REFILL_REFUSED)));
+    assert_eq!(run(script(), Authority::Repair, true).await, ("refill".to_owned(), Some(REFILL_REFUSED)));
 }
 
 #[tokio::test]

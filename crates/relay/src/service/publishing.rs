@@ -102,7 +102,11 @@ impl RelayService<'_> {
             replays.acknowledge_requests(&config.source, relay.views.sink.clone(), || relay.views.is_reading());
         tokio::select! {
             stopped = Box::pin(run_pipeline(relay.pipeline, timers, shutdown)) => {
-                require_confirmed(stopped?, &relay.views)
+                require_confirmed(stopped?, &relay.views)?;
+                if !relay.views.snapshot().is_standby() {
+                    Box::pin(record_first_consumers(config)).await;
+                }
+                Ok(())
             }
             never = boundary => match never {},
             never = consumers => match never {},
@@ -111,6 +115,17 @@ impl RelayService<'_> {
             never = Box::pin(retention::run(config, &relay.views)) => match never {},
         }
     }
+}
+
+/// Records the durable consumers of a relay that stops before it has ever done so. Without a record, a repair cannot
+/// tell whether the stream had any. A failure must not hold up the stop, and the repair reports the missing record.
+async fn record_first_consumers(config: &RelayOptions) {
+    let record = async {
+        if matches!(durables::recorded(config).await, Ok(None)) {
+            durables::record_once(config).await.ok();
+        }
+    };
+    timeout(LOCK_QUERY_TIMEOUT, record).await.ok();
 }
 
 /// Logs the checks of both servers. A fault that may be temporary is left to the pipeline, which retries. Any other
