@@ -72,40 +72,68 @@ impl fmt::Display for Report {
     }
 }
 
-/// Asks `check`, `status` and the dry run, and compares their answers with what a relay then does. Returns whether the
-/// relay continues by itself, and the plan for what is left to repair after it has tried.
-pub(super) async fn verdict(site: &mut Site) -> Result<(bool, Report)> {
-    let check = run_cli(&site.rig, &["check"]).await?;
-    let status = run_cli(&site.rig, &["status"]).await?;
-    let plan = Report::of_dry_run(site).await?;
-    let answers = format!(
-        "check, {}: {}{}\nstatus, {}: {}{}\nthe dry run, {plan}",
-        check.code, check.out, check.err, status.code, status.out, status.err
-    );
+/// What `check`, `status` and the dry run say while no relay is running.
+struct Answers {
+    check: CliOutput,
+    status: CliOutput,
+    plan: Report,
+}
 
-    let stopped_at = run(site).await.with_context(|| answers.clone())?;
-    site.stop_relay().await?;
-    let left = Report::of_dry_run(site).await?;
-    match &stopped_at {
-        Some(code) => {
-            let names_it = |output: &CliOutput| format!("{}{}", output.out, output.err).contains(&format!("[{code}]"));
-            let agree = check.code == 3
-                && names_it(&check)
-                // `status` cannot read a stream that is missing, and so fails.
-                && status.code == if code == "stream-missing" { 1 } else { 4 }
-                && names_it(&status)
-                && plan.each("found", "code").contains(&code.as_str());
-            ensure!(agree, "the relay has stopped at {code}, but:\n{answers}");
-            ensure!(left.each("steps", "what") == plan.each("steps", "what"), "before: {plan}\nafter a start: {left}");
-        }
-        // No relay was publishing, so `status` reports a problem in any case.
-        None => ensure!(check.code == 0 && status.code != 0, "the relay has continued, but:\n{answers}"),
+impl Answers {
+    async fn ask(site: &Site) -> Result<Self> {
+        let (check, status) = (run_cli(&site.rig, &["check"]).await?, run_cli(&site.rig, &["status"]).await?);
+        Ok(Self { check, status, plan: Report::of_dry_run(site).await? })
     }
-    Ok((stopped_at.is_none(), left))
+
+    /// Returns whether all three fail, and name one of these faults.
+    fn name(&self, codes: &[&str]) -> bool {
+        let names_it = |output: &CliOutput| {
+            codes.iter().any(|code| [&output.out, &output.err].iter().any(|text| text.contains(&format!("[{code}]"))))
+        };
+        // `status` cannot read a stream that is missing, and so fails.
+        let gap = if codes[0] == "stream-missing" { 1 } else { 4 };
+        let is_found = self.plan.each("found", "code").iter().any(|code| codes.contains(code));
+        self.check.code == 3 && names_it(&self.check) && self.status.code == gap && names_it(&self.status) && is_found
+    }
+
+    /// Returns whether they leave the verdict to a relay, which alone can decode the slot.
+    fn are_undecided(&self) -> bool {
+        self.check.code == 0 && !self.plan.has_steps() && self.plan.json["unchecked"][0].is_string()
+    }
+}
+
+impl fmt::Display for Answers {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (command, CliOutput { code, out, err }) in [("check", &self.check), ("status", &self.status)] {
+            writeln!(formatter, "{command}, exit code {code}:\n{out}{err}")?;
+        }
+        write!(formatter, "the dry run, {}", self.plan)
+    }
+}
+
+/// Compares the answers of the commands with what a relay then does. Returns whether the relay continues by itself, and
+/// the plan for what is left to repair after it has tried.
+pub(super) async fn verdict(site: &mut Site, may_be_undecided: bool) -> Result<(bool, Report)> {
+    let before = Answers::ask(site).await?;
+    let stopped_at = run(site).await.with_context(|| before.to_string())?;
+    site.stop_relay().await?;
+    let Some(code) = stopped_at else {
+        // No relay was publishing, so `status` reports a problem in any case.
+        ensure!(before.check.code == 0 && before.status.code != 0, "the relay has continued, but:\n{before}");
+        return Ok((true, Report::of_dry_run(site).await?));
+    };
+    let after = Answers::ask(site).await?;
+    if !(may_be_undecided && before.are_undecided()) {
+        ensure!(before.name(&[&code]), "the relay has stopped at {code}, but:\n{before}");
+        let [planned, left] = [&before, &after].map(|answers| answers.plan.each("steps", "what"));
+        ensure!(planned == left, "before a start: {}\nafter it: {}", before.plan, after.plan);
+    }
+    ensure!(after.name(&[&code, "gap-pending"]), "the relay has stopped at {code}, and then:\n{after}");
+    Ok((false, after.plan))
 }
 
 /// Starts a relay, and returns the code of the fault at which it stops, or `None` once it has published everything.
-pub(super) async fn run(site: &mut Site) -> Result<Option<String>> {
+async fn run(site: &mut Site) -> Result<Option<String>> {
     let (end, client) = (wal_end(&site.rig).await?, connect(&site.rig.postgres.url()).await?);
     let is_published = format!(
         "SELECT FROM pg_replication_slots, waljet.checkpoint

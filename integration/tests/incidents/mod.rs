@@ -23,12 +23,7 @@ async fn cell(incident: Incident, servers: Servers, kind: StreamKind) -> Result<
 
 async fn recover(site: &mut Site, incident: Incident) -> Result<()> {
     Box::pin(incident.happen(site)).await?;
-    // Only a relay decodes the slot, so the commands know of a restored snapshot once one has tried.
-    if incident == Incident::DiskSnapshotRestored {
-        ensure!(Box::pin(commands::run(site)).await?.is_some(), "the relay has continued");
-        site.stop_relay().await?;
-    }
-    let (continues, plan) = Box::pin(verdict(site)).await?;
+    let (continues, plan) = Box::pin(verdict(site, incident == Incident::DiskSnapshotRestored)).await?;
     let outcome = incident.outcome(site);
     ensure!(continues || outcome != Outcome::Unharmed, "the relay has stopped: {plan}");
 
