@@ -138,8 +138,10 @@ fn shell(rig: &Rig, source: &str) -> Result<Terminal> {
 
 async fn all_work(rig: &Rig, terminal: &mut Terminal, flags: &str) -> Result<()> {
     for name in COMMANDS {
-        let output = terminal.run(&format!("waljet {name} {flags}"))?;
-        ensure!(!output.contains("may-be-copy"), "{output}");
+        let (code, output) = terminal.try_run(&format!("waljet {name} {flags}"))?;
+        // No relay runs yet.
+        let expected = if name == "status" { 3 } else { 0 };
+        ensure!(code == Some(expected) && !output.contains("may-be-copy"), "{name} ended with {code:?}: {output}");
     }
     for name in PARTS {
         let section = if name.starts_with("run") { "ADMIN".to_owned() } else { name.to_uppercase() };

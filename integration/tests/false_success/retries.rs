@@ -51,7 +51,9 @@ async fn a_backfill_stops_at_an_event_that_cannot_become_a_dead_letter() -> Resu
         stops(&rig, &BACKFILL, code)?.hints(&[key]);
         rig.set_raw(key, fixed)?;
     }
-    succeeds(&rig, &BACKFILL).await?;
+    // It finishes now, but its dead letters are not in the stream.
+    let finished = run_cli(&rig, &BACKFILL).await?;
+    ensure!(finished.code == 3 && finished.err.contains("2 dead letters"), "{}", finished.err);
     assert_eq!(rig.stored().await?, 1);
     Ok(())
 }
