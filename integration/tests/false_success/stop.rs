@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::{LIMIT, PrintedFault, newest, slot_free, sql_on};
-use waljet_testbed::wait_for;
+use waljet_testbed::{connect, wait_for};
 
 const EVENTS: u64 = 4000;
 
@@ -36,4 +36,21 @@ async fn a_stopped_relay_finishes_its_transaction_or_says_that_it_has_not() -> R
     rig.start_relay()?;
     rig.settle(LIMIT).await?;
     rig.compare().await?.check()
+}
+
+/// The commit of a transaction without an outbox row is not confirmed at once, but it still ends the transaction.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_steady_flow_of_logical_messages_does_not_delay_a_stop() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set("outbox.message_prefix", "outbox")?;
+    rig.up().await?;
+    let client = connect(&rig.postgres.url()).await?;
+    let producer = tokio::spawn(async move {
+        while client.batch_execute("SELECT waljet.emit('order', '1', 'emitted', '{}'), pg_sleep(0.01)").await.is_ok() {}
+    });
+    wait_for("some events", LIMIT, async || anyhow::Ok(rig.stored().await? > 20)).await?;
+    let (exit, _) = rig.relay()?.terminate(LIMIT)?;
+    producer.abort();
+    ensure!(exit.success(), "{}", rig.log());
+    Ok(())
 }

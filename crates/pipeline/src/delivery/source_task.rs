@@ -27,7 +27,7 @@ use crate::metrics::DROPPED;
 use crate::pause::Requests;
 use crate::retry::Backoff;
 use crate::status::{ConnectionState, StatusTracker};
-use crate::{ChangeSource, Checkpoints, Confirmed, FailureLog, Frame};
+use crate::{ChangeSource, Checkpoints, Confirmed, FailureLog, Frame, SourceChange};
 
 /// Reads changes from a source, and passes their events to the sink task.
 #[derive(Debug)]
@@ -242,10 +242,15 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         let (mut next, mut received) = (Some(Ok(first)), Lsn::ZERO);
         let mut batch = ItemBatch { items: Vec::new(), sink_task: items };
         while let Some(frame) = next {
+            // The transactions up to here are complete, even if their position cannot be confirmed yet.
+            let mut complete_to = None;
             // Convert the frame before any await. Otherwise it would be copied into the state of the future.
             let step = match frame {
                 Ok(Frame::Change { wal_end, size, change }) => {
                     received = received.max(wal_end);
+                    if let SourceChange::Commit { commit_lsn, .. } = &change {
+                        complete_to = Some(*commit_lsn);
+                    }
                     self.assembler.handle_change(change, size)
                 }
                 Ok(Frame::Keepalive { wal_end }) => {
@@ -266,12 +271,8 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             match step {
                 Ok(AssemblerStep::Nothing) => {}
                 Ok(step @ AssemblerStep::Commit(end_lsn)) => {
-                    self.unfinished.take_if(|commit_lsn| *commit_lsn <= end_lsn);
+                    complete_to = complete_to.or(Some(end_lsn));
                     self.handle_step(step, &mut batch).await;
-                    // Under load, the received frames rarely end with a commit.
-                    if self.unfinished.is_none() && *stop.borrow() {
-                        break;
-                    }
                 }
                 Ok(step) => {
                     if self.waits_for_fix && matches!(step, AssemblerStep::Event(_) | AssemblerStep::Refused(_)) {
@@ -283,6 +284,13 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                     // Send what was assembled so far: after the reconnect, the assembler skips these events as seen.
                     batch.flush().await;
                     return Err(fault);
+                }
+            }
+            if let Some(complete_to) = complete_to {
+                self.unfinished.take_if(|commit_lsn| *commit_lsn <= complete_to);
+                // Under load, the received frames rarely end with a commit.
+                if self.unfinished.is_none() && *stop.borrow() {
+                    break;
                 }
             }
             next = self.source.ready();
