@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::{
-    LIMIT, copy, found, found_warning, insert, keep_database, rig, run_ends, settings, slot_free, sql_on, stored,
-    take_database_back,
+    LIMIT, copy, found, found_warning, insert, keep_database, rig, run_cli, run_ends, settings, slot_free, sql_on,
+    stored, take_database_back,
 };
 use waljet_testbed::{Pair, Postgres, PostgresOptions, Rig, connect};
 
@@ -79,7 +79,9 @@ async fn restore_a_dump(into: PostgresOptions, on_gap: &str, code: &str) -> Resu
     let old = std::mem::replace(&mut rig.postgres, new);
     let url = rig.postgres.url();
     rig.set("postgres.url", &url)?;
-    rig.init().await?;
+    // It creates the tables even if it then fails at the events of another cluster.
+    let init = run_cli(&rig, &["init"]).await?;
+    ensure!(init.code == if code == "other-cluster" { 4 } else { 0 }, "{}", init.err);
     let (from, to) = (connect(&old.url()).await?, connect(&url).await?);
     to.batch_execute(
         "ALTER TABLE outbox DISABLE TRIGGER waljet_xid, ALTER seq RESTART 100; DELETE FROM waljet.checkpoint",
