@@ -83,7 +83,9 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             }
             let Some(opened) = self.open_generation().await? else { break };
             self.state.wait_for_tail(&opened).await?;
-            self.state.wait_for_tail_commit(&opened).await?;
+            if !self.state.wait_for_tail_commit(&opened).await? {
+                break;
+            }
             // Another relay had the slot, and may have moved events to the dead letters.
             if !self.state.knows_dead_letters() {
                 continue;

@@ -213,6 +213,12 @@ async fn restore_a_snapshot(seed: u64) -> Vec<String> {
     // The messages in flight arrive.
     sleep(Duration::from_secs(1)).await;
     let stored = world.broker.by_sequence();
+    // A relay that does not reach NATS must leave the evidence to the next one.
+    if world.random.bool() {
+        world.broker.set_faults(BrokerFaults { refused: 1.0, ..BrokerFaults::default() });
+        world.relay(false, sleep(Duration::from_secs(10))).await;
+        world.broker.heal();
+    }
     let code = world.try_relay(true, sleep(Duration::from_secs(20))).await.err().map(|fault| fault.code);
     let has_gap = world.checkpoints.stored().unwrap().gap.is_some();
     let published = world.broker.by_sequence().len() - stored.len();

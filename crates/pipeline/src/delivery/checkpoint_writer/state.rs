@@ -43,6 +43,8 @@ pub(crate) struct SinkProgress {
     pub(crate) low_watermark: Option<LowWatermark>,
     /// Whether the sink task has ended, and no relay has sent an event after `confirmed`.
     pub(crate) is_final: bool,
+    /// Whether nothing may be saved yet, because the database may have been restored together with the checkpoint.
+    pub(crate) is_held: bool,
     /// How many source connections the sink task has seen.
     pub(crate) connections: u64,
 }
@@ -256,7 +258,7 @@ impl State {
     fn valid_position(&self, progress: &SinkProgress) -> Option<Confirmed> {
         let has_gap = matches!(self.gap, GapState::Detected | GapState::Stored);
         let is_from_old_connection = progress.connections < self.connections;
-        if has_gap || is_from_old_connection || !self.is_history_verified {
+        if has_gap || is_from_old_connection || progress.is_held || !self.is_history_verified {
             return None;
         }
         progress.confirmed

@@ -262,7 +262,9 @@ impl SinkState {
         self.watermarks.advance(&self.resume_from(), self.window.confirmed().unwrap_or(Lsn::ZERO));
         let Some(lsn) = self.window.confirmed() else { return };
         let Some(history) = self.identity.as_ref().map(|identity| identity.history) else { return };
+        let is_held = self.takeover.commits.is_pending();
         let raised = self.progress.send_if_modified(|progress| {
+            let was_held = std::mem::replace(&mut progress.is_held, is_held);
             let raise = progress.confirmed.is_none_or(|old| old.lsn < lsn);
             if raise {
                 progress.confirmed = Some(Confirmed { history, lsn });
@@ -276,7 +278,7 @@ impl SinkState {
                     reported.event = stream.event;
                 }
             }
-            raise
+            raise || was_held != is_held
         });
         if raised {
             debug!(%lsn, "everything up to here is stored");

@@ -5,7 +5,8 @@
 //! its rows were deleted. After a restore, the slot passes its position without sending it.
 //!
 //! New events may reuse the ids of the lost ones, so nothing is published until the source has reached the tail. If the
-//! window fills first, the commit times of its events show the restore.
+//! window fills first, the commit times of its events show the restore. No checkpoint is saved meanwhile, because the
+//! next relay could then not repeat the check.
 
 use tokio::time::sleep;
 use waljet_event::{Lsn, Position, Timestamp};
@@ -13,7 +14,7 @@ use waljet_fault::Fault;
 
 use super::{RECHECK_INTERVAL, SinkState};
 use crate::delivery::window::WindowEntry;
-use crate::{Opened, database_went_back};
+use crate::{Checkpoint, Opened, database_went_back};
 
 /// How many transactions with dropped events are remembered. With more, the check is abandoned.
 const MAX_DROPPED: usize = 1 << 17;
@@ -27,6 +28,8 @@ const COMMIT_TIME_TOLERANCE: i64 = 1_000_000;
 pub(super) struct CommitCheck {
     /// The slot sends all transactions from here on; `None` if there is nothing to check any more.
     from: Option<Lsn>,
+    /// When the checkpoint was saved.
+    saved_at: Option<Timestamp>,
     /// When the database last started, which it must have done after the tail's commit.
     started: Option<Timestamp>,
     /// The tail, with its commit time, until the source has reached it.
@@ -36,9 +39,15 @@ pub(super) struct CommitCheck {
 }
 
 impl CommitCheck {
-    /// Prepares the check for a relay that resumes at the position of a checkpoint.
-    pub(super) fn after(checkpoint: Option<Lsn>) -> Self {
-        Self { from: checkpoint, ..Self::default() }
+    /// Prepares the check for a relay that resumes at a checkpoint, with a slot that is at this position.
+    pub(super) fn after(checkpoint: Option<&Checkpoint>, slot: Lsn) -> Self {
+        let from = checkpoint.map(|checkpoint| checkpoint.confirmed.lsn.max(slot));
+        Self { from, saved_at: checkpoint.map(|checkpoint| checkpoint.at), ..Self::default() }
+    }
+
+    /// Returns whether the database may have been restored since the checkpoint, and the check has no result yet.
+    pub(super) fn is_pending(&self) -> bool {
+        self.expected.is_some() || self.saved_at.is_some_and(|saved_at| self.started > Some(saved_at))
     }
 
     pub(super) fn note_dropped(&mut self, commit_lsn: Lsn) {
@@ -58,22 +67,31 @@ impl SinkState {
     }
 
     /// At the first opening, waits until the source has sent the tail's transaction, if a restore may have lost it.
-    pub(crate) async fn wait_for_tail_commit(&mut self, opened: &Opened) -> Result<(), Fault> {
+    /// Returns `false` if the source has ended before that.
+    pub(crate) async fn wait_for_tail_commit(&mut self, opened: &Opened) -> Result<bool, Fault> {
         if self.takeover.tail_checked {
-            return Ok(());
+            return Ok(true);
         }
-        let Some((tail, time)) = self.unverified_tail(opened) else {
-            self.takeover.commits = CommitCheck::default();
-            return Ok(());
-        };
-        self.takeover.commits.expected = Some((tail, time));
-        self.check_tail_commit()?;
-        // With a full window, the source gets no further before events leave it. The check then goes on meanwhile.
-        let is_full = |state: &Self| state.items.is_empty() && state.budget.is_full();
-        while self.takeover.commits.expected.is_some() && self.deadline.is_none() && !is_full(self) {
+        match self.unverified_tail(opened) {
+            Some(expected) => self.takeover.commits.expected = Some(expected),
+            None => self.takeover.commits = CommitCheck::default(),
+        }
+        loop {
+            self.check_tail_commit()?;
+            self.publish_progress();
+            // With a full window, the source gets no further before events leave it. The check then goes on meanwhile.
+            if self.takeover.commits.expected.is_none() || self.is_window_full() {
+                return Ok(true);
+            }
+            if self.deadline.is_some() {
+                return Ok(false);
+            }
             self.run_while_receiving(sleep(RECHECK_INTERVAL)).await?;
         }
-        Ok(())
+    }
+
+    fn is_window_full(&self) -> bool {
+        self.items.is_empty() && self.budget.is_full()
     }
 
     /// Fails if the source has passed the tail without sending its transaction.
@@ -82,10 +100,12 @@ impl SinkState {
         let is_reached = self.window.last_mark() > tail.commit_lsn
             || self.takeover.last_admitted.is_some_and(|last| last.commit_lsn >= tail.commit_lsn);
         if !is_reached {
-            // An event that precedes the tail in the WAL cannot have been committed long after it.
+            // An event that precedes the tail in the WAL cannot have been committed long after it. That trusts the
+            // clock, so it counts only if the relay cannot wait for better evidence.
+            let cannot_wait = self.takeover.tail_checked || self.is_window_full();
             let newest = self.window.newest().map(|entry| entry.commit_time.0.saturating_sub(COMMIT_TIME_TOLERANCE));
             let is_newer = time.is_some_and(|time| newest > Some(time.0));
-            return if is_newer { Err(lost(tail)) } else { Ok(()) };
+            return if cannot_wait && is_newer { Err(lost(tail)) } else { Ok(()) };
         }
         // A new transaction can have the same LSN, but not the same time.
         let is_tail = |entry: &WindowEntry| {

@@ -62,7 +62,7 @@ impl SinkState {
         if self.identity.is_none() || handed_over {
             self.takeover = Takeover { wal_end: identity.wal_end, ..Takeover::default() };
             let own = stored.as_deref().filter(|checkpoint| identity.includes(checkpoint.confirmed));
-            self.takeover.commits = CommitCheck::after(own.map(|own| own.confirmed.lsn.max(identity.slot_confirmed)));
+            self.takeover.commits = CommitCheck::after(own, identity.slot_confirmed);
             self.adopt_watermark(own);
         }
         if let Some(last) = self.takeover.last_admitted.filter(|last| !identity.covers(last)) {
