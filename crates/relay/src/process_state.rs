@@ -42,6 +42,8 @@ pub struct ProcessState {
 /// What the repair of a stream has found out only while it ran.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
+    /// The lost events whose rows are gone.
+    pub without_row: u64,
     /// The events that have a row, and that the stream still lacks.
     pub not_stored: u64,
     /// The events that a limit of the stream has removed again.

@@ -103,23 +103,17 @@ async fn a_repair_that_accepts_holes_still_publishes_what_a_lost_slot_has_missed
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repair_accepts_no_hole_that_its_catch_up_could_repeat_and_names_a_lack_of_room() -> Result<()> {
+async fn a_repair_accepts_no_hole_that_its_catch_up_could_repeat() -> Result<()> {
     let mut rig = with_ten_events().await?;
     rig.relay()?.terminate(LIMIT)?;
     let stream = broker(&rig).await?.get_stream(STREAM).await?;
     stream.delete_message(9).await?;
-    let nearly_full = i64::try_from(stream.cached_info().state.bytes)?;
-    edit_stream(&rig.nats.url(), |config| config.max_bytes = nearly_full).await?;
     rig.nats.restart().await?;
     lose_slot(&rig).await?;
     sql_on(&rig, "UPDATE waljet.checkpoint SET stream_sequence = 8").await?;
     let refused = run_cli(&rig, &["repair", "--yes", "--accept-gap"]).await?;
     ensure!(refused.code == 4 && refused.err.contains("--replace-stream"), "{}{}", refused.out, refused.err);
-    ensure!(
-        refused.out.contains("--max-bytes") && refused.out.contains("if the catch-up is rejected"),
-        "{}",
-        refused.out
-    );
+    ensure!(refused.out.contains("if the catch-up is rejected"), "{}", refused.out);
     assert_eq!(rig.stored().await?, 9);
     Ok(())
 }

@@ -98,6 +98,8 @@ pub(super) struct Refilled {
     pub(super) events: u64,
     /// The sequences that stay empty although nobody had deleted their messages.
     pub(super) missing: u64,
+    /// Those of them that had an event of this relay, whose row is gone.
+    pub(super) without_row: u64,
     /// The events whose subject or headers are not what they were.
     pub(super) different: u64,
 }
@@ -318,6 +320,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let (block_reason, ()) = ended?;
         refilled.events += walk.counts.events;
         refilled.missing += walk.counts.missing;
+        refilled.without_row += walk.counts.without_row;
         refilled.different += walk.counts.different;
         if let Some(block_reason) = block_reason {
             return Ok(Err(block_reason));

@@ -14,7 +14,7 @@ use crate::{BrokerView, Checkpoint, DeadLetters, Sink, StreamMark};
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
     /// Refills the stream of a checkpoint, so that a relay finds no loss in it afterwards. No other relay may publish
-    /// meanwhile. The inner result is the number of lost messages that could not be restored, or the reason why the
+    /// meanwhile. The inner result is the number of lost events that have no row any more, or the reason why the
     /// refill is not possible.
     ///
     /// # Errors
@@ -61,7 +61,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         }
         let closed_gap = checkpoint.gap.clone().filter(|_| checkpoint.has_gap(Cause::StreamWentBack));
         self.journal.change(JournalChange::Refilled { created: refilled.created, closed_gap }).await?;
-        Ok(Ok(refilled.missing))
+        Ok(Ok(refilled.without_row))
     }
 }
 

@@ -37,7 +37,7 @@ use super::{
 };
 use crate::diagnosis::{BrokerComparison, Cause, stream_went_back};
 use crate::error::{CATCH_UP_BLIND, REFILL, SAME_ID, STREAM_WENT_BACK};
-use crate::{BrokerView, Checkpoint, DeadLetters, IdDigest, OutboundMessage, Placement, Sink, StoredEvent, StreamMark};
+use crate::{BrokerView, Checkpoint, DeadLetters, OutboundMessage, Placement, Sink, StoredEvent, StreamMark};
 
 /// What became of the lost events.
 #[derive(Debug, Default)]
@@ -48,9 +48,9 @@ pub struct Republication {
     pub out_of_order: u64,
     /// The events that the stream's limits have removed again.
     pub evicted: u64,
-    published: u64,
     /// The events that cannot be rebuilt, because the outbox has no row for them.
-    without_row: u64,
+    pub without_row: u64,
+    published: u64,
     /// For each event that is stored now, its old sequence and its new one. Both ascend.
     sequences: Vec<(u64, u64)>,
     /// The lowest sequence of an event that stays ahead of its predecessors.
@@ -198,7 +198,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         for original in &present.superseded {
             self.delete_original(*original, done).await?;
         }
-        let mut seen_ids = HashSet::new();
+        let mut seen = HashSet::new();
         // The sink numbers its messages with tokens, which begin at 0 each time it is opened.
         let mut token = None;
         let mut reader = JournalReader::for_refill(self.journal, head.plan.clone(), first..=head.reach());
@@ -207,7 +207,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let total = (head.reach() + 1).saturating_sub(first);
         while let Some((entry, message)) = reader.next_message(&mut self.originals, &is_wanted).await? {
             on_progress(RefillProgress { done: entry.sequence - first, total });
-            if !seen_ids.insert(IdDigest::of(&entry.id)) {
+            if !seen.insert(present.key(&entry)) {
                 continue;
             }
             let stored = match (present.sequence_of(&entry), message) {

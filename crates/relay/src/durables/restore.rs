@@ -225,16 +225,24 @@ impl<'a> ConsumerRestore<'a> {
         ack_floor: impl Fn(&str, &RecordedConsumer) -> Option<u64> + Send + Sync,
     ) -> Result<(), Fault> {
         let admin = &self.survey.admin;
-        let present = match admin.list(usize::MAX).await {
-            Err(fault) if fault.code == PERMISSION => return Ok(()),
-            listing => listing?.record.consumers,
+        // A consumer that NATS cannot describe may be parked, so the repair has to wait for it.
+        let present = match admin.list_all().await {
+            Err(fault) if fault.code == PERMISSION && self.moved.is_empty() => return Ok(()),
+            Err(fault) if self.moved.is_empty() && fault.code.is_outage() => {
+                admin.list(usize::MAX).await?.record.consumers
+            }
+            listing => listing?.consumers,
         };
         let moves: Vec<_> = present.iter().filter_map(|(name, it)| Some((name, it, ack_floor(name, it)?))).collect();
         for batch in moves.chunks(BATCH_SIZE) {
             let moved = join_all(batch.iter().map(|(name, it, floor)| admin.move_to(name, it, floor + 1))).await;
-            for ((name, ..), moved) in batch.iter().zip(moved) {
+            for ((name, consumer, _), moved) in batch.iter().zip(moved) {
                 match moved {
                     Err(fault) if fault.code.is_outage() => return Err(fault),
+                    Err(fault) if consumer.parked_at().is_some() => {
+                        let what = format!("durable consumer {name:?} still waits for the repair to set its position");
+                        return Err(Fault::new(REFILL, what).cause(fault));
+                    }
                     Err(fault) => log_fault!(warn, fault, "durable consumer {name:?} may skip events"),
                     Ok(()) => {}
                 }

@@ -152,7 +152,7 @@ impl<B: BrokerView> Attempt<'_, B> {
                 self.process.restored().evicted = evicted;
             }
         }
-        Ok(refilled?.map(drop))
+        Ok(refilled?.map(|without_row| self.process.restored().without_row += without_row))
     }
 
     /// Returns the consumers that must be in place before a refill.
@@ -211,9 +211,14 @@ impl<B: BrokerView> Attempt<'_, B> {
         if let Err(fault) = durables::record_once(config).await {
             log_fault!(debug, fault, "the durable consumers have no record until a relay runs");
         }
-        let Republication { not_stored, evicted, out_of_order, .. } = done;
-        *self.process.restored() =
-            Restored { not_stored, evicted, out_of_order, consumers: consumers.map(ConsumerRestore::finish) };
+        let Republication { without_row, not_stored, evicted, out_of_order, .. } = done;
+        *self.process.restored() = Restored {
+            without_row,
+            not_stored,
+            evicted,
+            out_of_order,
+            consumers: consumers.map(ConsumerRestore::finish),
+        };
         Ok(finished)
     }
 

@@ -29,6 +29,8 @@ pub(super) struct RefillCounts {
     pub(super) events: u64,
     /// The sequences that stay empty although nobody had deleted their messages.
     pub(super) missing: u64,
+    /// Those of them that had an event of this relay, whose row is gone.
+    pub(super) without_row: u64,
     /// The events whose subject or headers have changed.
     pub(super) different: u64,
 }
@@ -150,7 +152,10 @@ impl<'a> Walk<'a> {
                 {
                     return Err(Stop::Blocked(RefillBlockReason::MayBeOfAnotherRelay(sequence)));
                 }
-                None => self.skip_up_to(sequence)?,
+                None => {
+                    self.skip_up_to(sequence)?;
+                    self.counts.without_row += u64::from(!entry.id.is_empty());
+                }
             }
         }
         self.skip_up_to(reader.reached())?;

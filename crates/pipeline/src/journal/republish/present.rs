@@ -70,7 +70,7 @@ impl PresentEvents {
     }
 
     /// Identifies an event. A record-only journal may have the position at which a source has sent it again.
-    fn key(&self, event: &JournalEntry) -> IdDigest {
+    pub(super) fn key(&self, event: &JournalEntry) -> IdDigest {
         let id = IdDigest::of(&event.id);
         if self.is_exact { id.at(event.position.commit_lsn) } else { id }
     }
