@@ -126,6 +126,8 @@ async fn lost_end_is_published_again(mode: Mode) -> Result<()> {
     // An event that somebody has deleted does not come back.
     let stream = broker(&rig).await?.get_stream(STREAM).await?;
     stream.purge().filter("outbox.>").keep(5).await?;
+    // A deletion that the relay has not seen before NATS restarts counts as a loss.
+    until_true(&rig, "SELECT NOT isempty(deleted) FROM waljet.journal").await?;
     let kept = content(&rig).await?.events;
     committed.retain(|id| kept.contains(id));
     for payments in [20, 1] {
