@@ -1,7 +1,7 @@
 //! `lanes` mode has the same journal as the other modes, although its events overtake each other.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, broker, run_cli, status};
+use waljet_integration::{LIMIT, broker, edit_stream, run_cli, status};
 use waljet_testbed::{Rig, STREAM, connect};
 
 use super::team_stream::{Mode, content, team_stream, until_confirmed};
@@ -44,8 +44,9 @@ async fn a_lost_stream_is_refilled_in_the_order_that_it_had() -> Result<()> {
 async fn a_replay_from_the_journal_has_the_order_of_the_commits() -> Result<()> {
     let mut rig = team_stream(Mode::Lanes, |_| {}).await?;
     let committed = publish_out_of_order(&mut rig).await?;
-    // Otherwise the copies would overtake each other, too.
-    rig.set("publisher.mode", "serial")?;
+    // On a stream with other subjects, the copies would overtake each other, too.
+    rig.relay()?.terminate(LIMIT)?;
+    edit_stream(&rig.nats.url(), |config| config.subjects.truncate(1)).await?;
     let replay = run_cli(&rig, &["replay", "--from", "journal", "--from-lsn", "0/1", "--yes"]).await?;
     assert_eq!(content(&rig).await?.copies, committed, "{}{}", replay.out, replay.err);
     Ok(())
