@@ -245,7 +245,8 @@ async fn a_stream_and_a_slot_that_are_lost_together_are_repaired_with_the_teams_
     let mut rig = team_stream(Mode::Lanes, |_| {}).await?;
     rig.start_relay()?;
     let mut committed = publish(&rig, 10).await?;
-    until_true(&rig, "SELECT stream_settings ? 'subjects' FROM waljet.journal").await?;
+    until_true(&rig, "SELECT stream_settings ? 'subjects' AND durable_consumers IS NOT NULL FROM waljet.journal")
+        .await?;
     lose_slot(&mut rig).await?;
     broker(&rig).await?.delete_stream(STREAM).await?;
     committed.extend(commit(&rig, 5).await?);
