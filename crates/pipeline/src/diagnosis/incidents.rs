@@ -22,8 +22,14 @@
 //! | | another database's stream, failover | the WAL lacks the stream's last event | `stream-not-of-this-database` |
 //! | | restore, with polling | the round of the stream's last event is not recorded | `database-changed` |
 //!
-//! A restored disk snapshot looks like a crash of the relay until the slot is decoded, so it is [`Verdict::Unproven`].
-//! The first relay that reads the slot finds the commit missing, and records the gap for all commands.
+//! Two incidents need more than the facts to be detected:
+//!
+//! - **A restored disk snapshot:** the slot passes the stream's last event without sending its commit. Once the WAL has
+//!   grown past that event, the facts are those of a crash, and the verdict is [`Verdict::Unproven`]. The first relay
+//!   that reads the slot finds out (`delivery/sink_state/lost_commit.rs`), and records `database-changed` for all
+//!   commands.
+//! - **A hole:** the stream lacks a journaled event that neither its limits nor a known deletion explain. That takes a
+//!   scan (`journal/removals.rs`), whose result is [`Facts::holes`]. A hole is no gap, and `plan.rs` decides about it.
 
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::{Action, Fault};
