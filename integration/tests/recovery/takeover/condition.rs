@@ -16,8 +16,9 @@ const AGAIN: &str = "waljet init --backfill --where 'published_at IS NULL'";
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backfill_names_its_dead_letters() -> Result<()> {
     let rig = team("INSERT INTO outbox (topic, payload) VALUES ('mail.sent', '1')").await?;
-    let printed = done(&rig, &BACKFILL).await?;
-    ensure!(printed.contains("1 dead letter; for the reasons: waljet dead-letters list"), "{printed}");
+    let backfill = run_cli(&rig, &BACKFILL).await?;
+    let is_named = backfill.err.contains("1 dead letter; for the reasons: waljet dead-letters list");
+    ensure!(backfill.code == 3 && is_named, "{}", backfill.err);
     Ok(())
 }
 
@@ -27,7 +28,8 @@ async fn an_event_that_the_stream_has_refused_does_not_count_as_lost() -> Result
     edit_stream(&rig.nats.url(), |stream| stream.max_message_size = 4096).await?;
     write(&rig, 1..=3).await?;
     sql_on(&rig, "INSERT INTO outbox (topic, payload) VALUES ('orders.placed', repeat('x', 5000))").await?;
-    done(&rig, &BACKFILL).await?;
+    let backfill = run_cli(&rig, &BACKFILL).await?;
+    ensure!(backfill.code == 3, "{}", backfill.err);
     run_for_a_moment(&mut rig).await?;
 
     // Like the backfill, a retry plans a sequence for the event, and the next start finds that sequence unused.
