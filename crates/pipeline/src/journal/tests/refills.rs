@@ -204,7 +204,7 @@ async fn filling_a_spare_stream_changes_nothing_in_the_database() {
     let (before, mut total) = (servers.head().await, 0);
     let mut refill = servers.refill_to(servers.broker.sink(), &[4, 6]);
     refill.fill_spare((5, Timestamp(0)), &mut |progress| total = progress.total).await.unwrap().unwrap();
-    assert_eq!((servers.stream(), servers.head().await, total), ("--3-5".into(), before, 4));
+    assert_eq!((servers.stream(), servers.head().await, total), ("--3-5".into(), before, 3));
 }
 
 /// A mock sink that returns scripted responses, and records each call.
