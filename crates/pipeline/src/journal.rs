@@ -71,7 +71,7 @@ pub(crate) use self::cache::{CreditSource, stored_size};
 pub use self::completion::complete;
 pub use self::expiry::expire;
 pub use self::id_rules::{IdRule, TableIds};
-pub(crate) use self::opening::{Mismatch, Opening};
+pub(crate) use self::opening::{Mismatch, Opening, Resume};
 pub(crate) use self::page::PageWriter;
 pub use self::page::{EntryOrigin, JournalEntry, JournalPage, PageSource};
 pub use self::placement::{ConsumerFacts, Obstacle, Placement, Sequences, StreamLoss, place};

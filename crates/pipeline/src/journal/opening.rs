@@ -1,6 +1,6 @@
 //! The parameters for attaching the journal (the index of published events in PostgreSQL) to a newly opened stream.
 
-use waljet_event::{Lsn, Timestamp};
+use waljet_event::{Lsn, Position, Timestamp};
 
 use super::StreamState;
 use crate::StreamMark;
@@ -12,6 +12,17 @@ pub(crate) enum Mismatch {
     IsGap,
     /// A new journal begins, because an operator or a recovery from the tables has abandoned these sequences.
     IsAccepted,
+}
+
+/// Where publishing resumes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Resume {
+    /// The last sequence that counts as stored.
+    pub(crate) stored_to: u64,
+    /// The position of the first event to publish, which can be before that sequence.
+    pub(crate) from: Position,
+    /// Whether any dead letter is open, and so may be published, too.
+    pub(crate) has_open_dead_letters: bool,
 }
 
 /// What the caller knows about the stream and the publisher.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tracing::warn;
-use waljet_event::{Position, Timestamp};
+use waljet_event::Timestamp;
 use waljet_fault::Remedy::{AcceptGap, ReplaceStream};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
@@ -21,7 +21,8 @@ use waljet_fault::{Fault, Hint, hint};
 use super::commit_order::MAX_OVERTAKEN;
 use super::floor::{READ_BYTES, first_younger};
 use super::{
-    Head, Journal, JournalChange, JournalEntry, JournalPage, JournaledStream, PageSource, StreamState, sequences,
+    EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalPage, JournaledStream, PageSource, Resume,
+    StreamState, sequences,
 };
 use crate::StoredEvent;
 use crate::diagnosis::stream_went_back;
@@ -105,12 +106,15 @@ impl Holes {
         holes.into_fault()
     }
 
-    /// Returns whether a source that resumes at `from` will resend one of the missing events. Only the holes at the end
-    /// are searched, as far back as events can overtake each other.
-    pub(super) async fn are_sent_again(&self, journal: &dyn Journal, from: &Position) -> Result<bool, Fault> {
-        let is_sent_again = |JournalEntry { sequence, position, .. }| {
-            let follows = position.history == from.history && from.at_or_before(&position);
-            follows && !position.is_from_table() && sequences::contains(&self.sequences, sequence)
+    /// Returns whether the relay may send one of the missing events again. Only the holes at the end are searched, as
+    /// far back as events can overtake each other.
+    pub(super) async fn are_sent_again(&self, journal: &dyn Journal, resume: Resume) -> Result<bool, Fault> {
+        let Resume { from, has_open_dead_letters, .. } = resume;
+        let is_sent_again = |JournalEntry { sequence, position, origin, .. }| {
+            let follows = position.history == from.history && from.at_or_before(&position) && !position.is_from_table();
+            // A crash can leave a dead letter open although it was published. It is then retried, whatever its position.
+            let may_be_retried = has_open_dead_letters && origin != EntryOrigin::Row;
+            (follows || may_be_retried) && sequences::contains(&self.sequences, sequence)
         };
         let mut next = self.last_sequence.saturating_sub(MAX_OVERTAKEN as u64);
         while let Some(first) = sequences::next(&self.sequences, next) {

@@ -219,7 +219,11 @@ async fn finish(world: &RefillWorld, seen: &[Vec<Option<String>>]) -> Result<(),
     if let Some(changed) = seen.iter().find_map(|before| {
         (0..before.len()).find(|index| before[*index].is_some() && before.get(*index) != stream.get(*index))
     }) {
-        return Err(format!("sequence {} has got another event: {:?}", changed + 1, stream.get(changed)));
+        let had: Vec<_> = seen.iter().filter_map(|before| before.get(changed)?.as_deref()).collect();
+        let entries = world.journal.entries().into_iter().filter(|entry| had.contains(&&*entry.id));
+        let journaled: Vec<_> = entries.map(|entry| (entry.sequence, entry.id, entry.origin)).collect();
+        let now = stream.get(changed);
+        return Err(format!("sequence {} has got another event: {now:?}; the journal has {journaled:?}", changed + 1));
     }
     let [mut committed, mut stored] = [world.servers.database.ledger(), broker.stored()];
     committed.sort_by_key(|id| key(id));

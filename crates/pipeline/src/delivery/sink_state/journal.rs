@@ -19,7 +19,7 @@ use super::dead_letters::Handling;
 use super::generation::Generation;
 use crate::dead_letter::StoreRequest;
 use crate::delivery::window::WindowEntry;
-use crate::journal::{self, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder};
+use crate::journal::{self, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder, Resume};
 use crate::{Ack, DeadLetter, Opened, OutboundMessage, PublisherMode};
 
 impl SinkState {
@@ -33,7 +33,11 @@ impl SinkState {
         let is_catch_up = self.dead_letters.options.by_id;
         let expects_differences = self.accept_gap || is_catch_up;
         let last_stored_sequence = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
-        let resume = if expects_differences { None } else { Some((last_stored_sequence, self.publish_from())) };
+        let resume = (!expects_differences).then(|| Resume {
+            stored_to: last_stored_sequence,
+            from: self.publish_from(),
+            has_open_dead_letters: self.dead_letters.open.len() > 0,
+        });
         let now = (self.clock)();
         // This relay has published since it acquired the slot, so it may have buffered entries.
         let may_have_buffered_entries = self.takeover.tail_checked;

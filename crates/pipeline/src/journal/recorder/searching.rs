@@ -4,7 +4,7 @@
 
 use tokio::time::Instant;
 use tracing::warn;
-use waljet_event::{Position, Timestamp};
+use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::Recorder;
@@ -13,7 +13,7 @@ use crate::error::JOURNAL;
 use crate::journal::floor::{first_younger, raise_floor};
 use crate::journal::reconcile::{Checked, Evicted, Search, reconcile};
 use crate::journal::removals::{self, Absences, LISTED};
-use crate::journal::{Head, JournalChange, JournalStatus, Mismatch, StreamState, accept_holes};
+use crate::journal::{Head, JournalChange, JournalStatus, Mismatch, Resume, StreamState, accept_holes};
 
 /// The pause after a scan of a shared stream, as a multiple of its duration. Each purge of one subject deletes messages
 /// there.
@@ -38,11 +38,10 @@ impl Recorder {
     /// # Errors
     ///
     /// A transient fault of a server, or a hole whose events the sink task would publish again: a reader that has seen
-    /// them would get them at a second sequence. `resume` has the last sequence that counts as stored, and the position
-    /// where publishing resumes, which can be before that sequence. With `None`, holes are no error.
+    /// them would get them at a second sequence. Without `resume`, holes are no error.
     pub(crate) async fn check_holes(
         &self,
-        resume: Option<(u64, Position)>,
+        resume: Option<Resume>,
         lacks_last_event: bool,
         now: Timestamp,
     ) -> Result<(), Fault> {
@@ -57,15 +56,15 @@ impl Recorder {
             self.reconcile_removals(now).await.map(drop).or_else(|fault| self.continue_without_journal(fault))?;
         }
         let holes = self.state.borrow().holes();
-        let (Some(holes), Some((stored_to, from))) = (holes, resume) else { return Ok(()) };
+        let (Some(holes), Some(resume)) = (holes, resume) else { return Ok(()) };
         // A shared stream cannot be replaced and refilled, so waiting for that would not help.
         if holes.is_in_shared_stream {
             return Ok(());
         }
         // Publishing must wait if the source would send an event of a hole again.
-        let must_wait = holes.last_sequence > stored_to.min(self.recorded_to().await)
+        let must_wait = holes.last_sequence > resume.stored_to.min(self.recorded_to().await)
             || holes
-                .are_sent_again(&*self.journal, &from)
+                .are_sent_again(&*self.journal, resume)
                 .await
                 .or_else(|fault| self.continue_without_journal(fault).map(|()| false))?;
         if must_wait { Err(holes.into_fault()) } else { Ok(()) }
