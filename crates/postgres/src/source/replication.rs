@@ -183,6 +183,13 @@ impl ReplicationSource {
         // Check before streaming starts: the first status update moves the slot, even if this is the wrong server.
         if let Some(resume) = resume {
             check_resume(&options.slot, resume, &identity, options.connect.fence.is_none())?;
+            // Only after a promotion does the check accept a slot that is ahead of the stored checkpoint.
+            if resume.stored && slot_confirmed.bytes_since(resume.confirmed.lsn) > resume.own_wal {
+                tracing::warn!(
+                    slot = options.slot, confirmed = %slot_confirmed, checkpoint = %resume.confirmed.lsn,
+                    "the promoted server did not receive the last checkpoint; continuing from the position of its slot"
+                );
+            }
         }
         // Choose the `pgoutput` options, and start the stream.
         let binary = self.binary && has_binary_forms(&control, &options).await?;
