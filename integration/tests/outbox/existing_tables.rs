@@ -186,11 +186,12 @@ async fn init_and_check_propose_columns_that_work_and_apply_none() -> Result<()>
     let mut rig = newest().await?;
     sql_on(&rig, WITH_STATUS).await?;
     let (init, check) = (run_cli(&rig, &["init"]).await?, run_cli(&rig, &["check"]).await?);
-    assert_eq!(check.code, 3, "{}", check.out);
+    assert_eq!((init.code, check.code), (1, 3), "{}{}", init.err, check.out);
     assert_eq!(proposal(&init.err), proposal(&check.out));
     for (key, value) in proposal(&check.out) {
         rig.set_raw(&format!("outbox.columns.{key}"), value)?;
     }
+    rig.init().await?;
     let checked = good(&rig).await?;
     assert!(!checked.contains("which the preset uses"), "{checked}");
     rig.start_relay()?;
