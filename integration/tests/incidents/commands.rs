@@ -39,6 +39,23 @@ impl Report {
         Self::of(site, &[&["--yes"], &decisions[..]].concat()).await
     }
 
+    /// Returns whether the plan leaves the lost events to a replay, since the stream also removes consumed ones.
+    pub(super) fn asks_for_replay(&self) -> bool {
+        self.json["losses"].to_string().contains("cannot tell lost events from consumed events")
+    }
+
+    /// Follows such a plan: the repair has to stop before the replay, and continues once the gap is accepted.
+    pub(super) async fn replay_and_accept(site: &Site) -> Result<()> {
+        let stopped = Self::of(site, &["--yes"]).await?;
+        ensure!(stopped.code == 4, "the repair has not waited for the replay: {stopped}");
+        let replay = run_cli(&site.rig, &["replay", "--from-lsn", "0/0", "--yes"]).await?;
+        // The result is incomplete if rows were deleted.
+        ensure!([0, 3].contains(&replay.code), "{}{}", replay.out, replay.err);
+        let accepted = Self::of(site, &["--yes", "--accept-gap"]).await?;
+        ensure!(accepted.code == 0, "{accepted}");
+        Ok(())
+    }
+
     /// Returns a member of each element of a list, without repeats.
     fn each(&self, list: &str, member: &str) -> Vec<&str> {
         let elements = self.json[list].as_array().into_iter().flatten();

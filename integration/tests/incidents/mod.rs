@@ -27,7 +27,14 @@ async fn recover(site: &mut Site, incident: Incident) -> Result<()> {
     let outcome = incident.outcome(site);
     ensure!(continues || outcome != Outcome::Unharmed, "the relay has stopped: {plan}");
 
-    let done = if plan.has_steps() { Some(Report::of_repair(site, &plan).await?) } else { None };
+    let done = if plan.asks_for_replay() {
+        Report::replay_and_accept(site).await?;
+        None
+    } else if plan.has_steps() {
+        Some(Report::of_repair(site, &plan).await?)
+    } else {
+        None
+    };
     if let Some(done) = &done {
         done.check_follows(&plan)?;
     }
