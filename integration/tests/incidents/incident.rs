@@ -113,6 +113,9 @@ impl Incident {
         }
         if let Some(kept) = database {
             take_database_back(&site.rig, &kept).await?;
+            // The hard case: the WAL is past the stream's last event again. Otherwise it would get there at some point
+            // between two commands, which then see different facts.
+            unrelated_wal(&connect(&site.rig.postgres.url()).await?, 4).await?;
         }
         site.commit(6).await?;
         self.damage(site).await
