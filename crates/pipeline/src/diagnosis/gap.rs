@@ -87,12 +87,14 @@ pub fn database_went_back(what: &str) -> Fault {
 }
 
 /// Creates the fault for a stream whose last event is not part of the server's history.
-pub(super) fn stream_ahead(stream: &str, tail: Position, Identity { history, .. }: &Identity) -> Fault {
+pub(super) fn stream_ahead(stream: &str, tail: Position, Identity { history, wal_end, .. }: &Identity) -> Fault {
     let what = format!(
         "the last event in stream {stream:?} is at {tail}, which is not part of the database's history {history}"
     );
     if tail.history.system_id == history.system_id {
         let hint = hint!("run {} to publish the events that are in this database but not in the stream", CatchUp);
+        // A command does not read where the WAL of a standby ends.
+        let what = if *wal_end == Lsn(u64::MAX) { what } else { format!("{what} up to {wal_end}") };
         return Fault::new(STREAM_AHEAD, what).hint(hint).asking_for(CatchUp);
     }
     let what = format!("{what}: it comes from another PostgreSQL cluster");
