@@ -32,7 +32,7 @@ pub use self::page::{AttemptQuery, Cursor};
 pub(crate) use self::unsaved::{Logged, RING, Unsaved};
 use crate::attempt::Attempt;
 use crate::error::ATTEMPTS;
-use crate::rules::{TargetId, Time};
+use crate::rules::TargetId;
 use crate::store::{TargetRow, TargetStore};
 use crate::stream::EventSource;
 
