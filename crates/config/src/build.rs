@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use waljet_fault::Invocation;
 use waljet_jetstream::{Auth, ModeChoice, NatsOptions, PublisherOptions, StreamOptions, TlsOptions};
 use waljet_pipeline::poll::{LEASE, PollOptions};
-use waljet_pipeline::recovery::InDoubt;
+use waljet_pipeline::restore::catch_up::InDoubt;
 use waljet_pipeline::{
     CloudEventMode, CloudEventOptions, Columns, DeadLetterOptions, DeadLetterOrder, EventIds, FromColumn,
     HeaderOptions, LabelOptions, OutboxOptions, OutboxTable, ReplayWindow, RetryOptions, Route, WindowOptions,

@@ -17,7 +17,7 @@ use waljet_fault::{Fault, Hint, Remedy, hint};
 use waljet_jetstream::{ConsumerReport, Copier};
 use waljet_job::Exit;
 use waljet_pipeline::error::STREAM_AHEAD;
-use waljet_pipeline::recovery::Missing;
+use waljet_pipeline::restore::catch_up::Missing;
 
 pub use self::diagnosis::diagnose;
 pub use self::readers::repair_readers;

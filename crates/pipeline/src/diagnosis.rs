@@ -8,7 +8,7 @@
 //! ```
 //!
 //! `check` and `status` print the diagnosis, and the dry run of `repair` prints the plan. The relay's
-//! [main loop](crate::recovery::main_loop) executes it. `catch_up.rs` decides the details of one step: which slot and
+//! [main loop](crate::restore::main_loop) executes it. `catch_up.rs` decides the details of one step: which slot and
 //! which rows a catch-up reads.
 
 mod broker_view;

@@ -17,7 +17,6 @@
 //! - [`Sweep`] lists the events whose rows the cleanup should delete.
 //! - [`trim`] drops the entries of rows that the database has removed.
 //! - [`Boundary`] tells a catch-up which rows were published, once the journal has dropped their entries.
-//! - [`Refill`] stores lost messages again: at their old sequences, or else [at new ones](Refill::republish).
 //! - [`JournalReader`] rebuilds the message at any retained sequence.
 //! - [`Cache`] bounds the size of a stream whose readers can fall back to the journal.
 //!
@@ -32,28 +31,21 @@ mod boundary;
 mod cache;
 mod catch_up;
 mod commit_order;
-mod comparison;
+pub(crate) mod comparison;
 mod completion;
 mod expiry;
-mod floor;
+pub(crate) mod floor;
 mod id_rules;
 mod opening;
 pub(crate) mod page;
 mod pending_pages;
 mod pending_record;
-mod placement;
-mod publisher;
 pub mod purge;
 mod reader;
 mod reconcile;
-mod record;
+pub(crate) mod record;
 mod recorder;
-mod refill;
-mod remains;
-mod removals;
-mod repair;
-mod republish;
-mod room;
+pub(crate) mod removals;
 pub(crate) mod sequences;
 mod servers;
 mod state;
@@ -62,6 +54,7 @@ mod sweep;
 mod trimming;
 pub(crate) mod upkeep;
 
+pub(crate) use self::attach::unfinished_repair;
 pub(crate) use self::boundary::InheritedSnapshot;
 pub use self::boundary::{Boundary, Limit, TableLimits};
 pub use self::cache::{
@@ -74,14 +67,9 @@ pub use self::id_rules::{IdRule, TableIds};
 pub(crate) use self::opening::{Mismatch, Opening, Resume};
 pub(crate) use self::page::PageWriter;
 pub use self::page::{EntryOrigin, JournalEntry, JournalPage, PageSource};
-pub use self::placement::{ConsumerFacts, Obstacle, Placement, Sequences, StreamLoss, place};
 pub use self::reader::JournalReader;
 pub use self::recorder::{JournalView, Recorder};
-pub use self::refill::{Refill, RefillBlockReason, RefillPolicy, RefillProgress, can_refill, refill_gap};
-pub use self::remains::{Remains, count_foreign, foreign_subjects};
 pub use self::removals::{Holes, LISTED, accept_holes, find_holes};
-pub use self::republish::{Republication, consumed_or_lost, lost_end};
-pub use self::room::count_evicted;
 pub use self::servers::{
     Call, Copies, Head, Journal, JournalChange, JournaledStream, Messages, Originals, OutboxRows, StreamState,
 };

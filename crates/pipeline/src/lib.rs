@@ -20,7 +20,7 @@
 //!    recent WAL for replays.
 //!
 //! In addition, the [`journal`] notes the sequence of each event, and refills a stream that has lost messages.
-//! [`diagnosis`] finds out what is damaged, and plans its repair. [`recovery`] has the main loop that executes the
+//! [`diagnosis`] finds out what is damaged, and plans its repair. [`restore`] has the main loop that executes the
 //! plan, and decides what a catch-up (publishing missing events from the tables) and a backfill publish, and what
 //! happens to the slot. [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the source for a database
 //! without a slot.
@@ -56,8 +56,8 @@ mod options;
 mod pause;
 pub mod poll;
 pub mod read_back;
-pub mod recovery;
 mod repeats;
+pub mod restore;
 mod retry;
 mod sharing;
 mod sink;

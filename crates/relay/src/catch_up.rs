@@ -1,5 +1,5 @@
 //! Catch-up: after a lost slot, publishes the events that are missing from the stream by reading the outbox tables.
-//! The decisions are made in [`waljet_pipeline::recovery`]; this module runs them against the real servers.
+//! The decisions are made in [`waljet_pipeline::restore::catch_up`]; this module runs them against the real servers.
 //!
 //! A catch-up reuses the relay's own components: a snapshot of the tables becomes a source, and each pass is a separate
 //! relay that ends when its source is exhausted.
@@ -19,8 +19,8 @@ use tracing::info;
 use waljet_fault::Remedy::AcceptGap;
 use waljet_fault::{Fault, hint};
 use waljet_job::{Job, Progress, Shutdown, halt};
-pub use waljet_pipeline::recovery::Policy;
-use waljet_pipeline::recovery::{Compare, Recovered, Recovery, RecoveryOptions};
+pub use waljet_pipeline::restore::catch_up::Policy;
+use waljet_pipeline::restore::catch_up::{Compare, Recovered, Recovery, RecoveryOptions};
 use waljet_postgres::SharedControlConnection;
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill;

@@ -6,7 +6,7 @@ mod bucket;
 use waljet_event::Timestamp;
 use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::poll::PollCheckpoints;
-use waljet_pipeline::recovery::{PassStore, after_advance};
+use waljet_pipeline::restore::catch_up::{PassStore, after_advance};
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace};
 use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControlConnection};
 

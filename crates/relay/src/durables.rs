@@ -9,7 +9,7 @@ mod survey;
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::{ConsumerRecord, ConsumerReport};
 use waljet_pipeline::error::JOURNAL;
-use waljet_pipeline::journal::Sequences;
+use waljet_pipeline::restore::Sequences;
 use waljet_postgres::{JournalTable, SharedConnection};
 
 pub use self::recording::record_once;

@@ -27,9 +27,9 @@ use waljet_fault::{Action, Fault};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{InheritedSettings, RefillNote, StreamOfJournal};
 use waljet_pipeline::journal::{
-    EntryOrigin, Head, Holes, IdRule, Journal, JournalChange, JournalReader, OutboxRows, Recorder, can_refill,
-    find_holes,
+    EntryOrigin, Head, Holes, IdRule, Journal, JournalChange, JournalReader, OutboxRows, Recorder, find_holes,
 };
+use waljet_pipeline::restore::can_refill;
 use waljet_postgres::{JournalTable, SharedConnection};
 
 pub use self::archive::{archive, kept_events};

@@ -6,7 +6,7 @@ use waljet_fault::Remedy::CatchUp;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
-use waljet_pipeline::recovery::after_new_slot;
+use waljet_pipeline::restore::catch_up::after_new_slot;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
 use waljet_postgres::{SharedControlConnection, identify, slot};
 

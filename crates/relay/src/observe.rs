@@ -7,7 +7,8 @@ use waljet_pipeline::diagnosis::{
     Cause, Fact, Facts, HoleFacts, Restoration, ServerFacts, Settings, SlotFacts, diagnose, gap, sample_stream,
 };
 use waljet_pipeline::error::{CHECKPOINT_MISSING, STREAM_AHEAD, STREAM_WENT_BACK};
-use waljet_pipeline::journal::{Holes, Sequences};
+use waljet_pipeline::journal::Holes;
+use waljet_pipeline::restore::Sequences;
 use waljet_pipeline::{Checkpoints, DeadLetters};
 use waljet_postgres::installation::{Relays, backfill};
 use waljet_postgres::{SharedControlConnection, SqlSession, publication, slot};

@@ -13,7 +13,7 @@ use waljet_event::Timestamp;
 use waljet_fault::{Fault, Invocation};
 use waljet_jetstream::{NatsOptions, PublisherOptions, StreamOptions};
 use waljet_pipeline::poll::PollOptions;
-use waljet_pipeline::recovery::InDoubt;
+use waljet_pipeline::restore::catch_up::InDoubt;
 use waljet_pipeline::{
     Columns, DeadLetterOptions, HeaderOptions, LabelOptions, MessageOptions, OutboxOptions, OutboxTable, ReplayWindow,
     RetryOptions, Route, WindowOptions,

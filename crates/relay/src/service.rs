@@ -1,4 +1,4 @@
-//! The relay, for the lifetime of a process. It runs the [main loop](waljet_pipeline::recovery::main_loop), which
+//! The relay, for the lifetime of a process. It runs the [main loop](waljet_pipeline::restore::main_loop), which
 //! publishes events and repairs gaps, against the real servers, and shows the status of each step.
 
 mod catching_up;
@@ -19,7 +19,7 @@ use waljet_job::{Exit, Failure, Job, Reporter, Shutdown};
 use waljet_pipeline::aligned_interval;
 use waljet_pipeline::diagnosis::{Authority, Facts, Flags, Step};
 use waljet_pipeline::error::NOT_DRAINED;
-use waljet_pipeline::recovery::{LoopOptions, Refilled, Relay, main_loop};
+use waljet_pipeline::restore::{LoopOptions, Refilled, Relay, main_loop};
 use waljet_postgres::SharedControlConnection;
 
 pub use self::publishing::stopped_before_connecting;

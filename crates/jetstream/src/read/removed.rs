@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use waljet_fault::Fault;
 use waljet_pipeline::IdDigest;
 use waljet_pipeline::read_back::HeaderReader;
-use waljet_pipeline::recovery::RetainedRange;
+use waljet_pipeline::restore::catch_up::RetainedRange;
 
 use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
 use crate::connect::stored::StoredHeaders;

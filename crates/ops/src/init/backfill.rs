@@ -12,7 +12,7 @@ use waljet_fault::{Fault, Hint, counted, hint};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::diagnosis::Cause;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING, ROWS_IN_DOUBT};
-use waljet_pipeline::recovery::{Compare, RecoveryOptions};
+use waljet_pipeline::restore::catch_up::{Compare, RecoveryOptions};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill::{backfill_command, unmark};
 use waljet_postgres::installation::earlier_rows::EarlierRows;

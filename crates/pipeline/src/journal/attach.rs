@@ -11,7 +11,6 @@ use waljet_fault::Fault;
 use super::comparison::Relation;
 use super::pending_pages::PAGE;
 use super::record::covers;
-use super::republish::unfinished_repair;
 use super::{Head, JournalChange, JournalEntry, Mismatch, Opening, StreamState};
 use crate::diagnosis::stream_went_back;
 
@@ -185,6 +184,11 @@ fn begin(is_record_only: bool, stream: &StreamState, opening: Opening<'_>) -> He
 fn last_not_resent(stream: &StreamState, opening: Opening<'_>) -> u64 {
     let known = opening.known.filter(|known| known.created == stream.created && !opening.is_takeover);
     known.map_or(stream.last, |known| known.last_sequence.min(stream.last))
+}
+
+/// Returns the gap of a repair that was interrupted.
+pub(crate) fn unfinished_repair(head: &Head) -> Fault {
+    stream_went_back(format!("stream {:?} has lost messages, and their repair was interrupted", head.stream))
 }
 
 #[cfg(test)]

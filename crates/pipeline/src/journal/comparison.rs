@@ -16,7 +16,7 @@ const MAX_SEARCHED_SEQUENCES: u64 = 100_000;
 
 /// How a stream relates to a journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Relation {
+pub(crate) enum Relation {
     /// The stream has the journal's events, up to its last sequence.
     Same,
     /// The stream was recreated, and has not used any sequence at or above the floor.
@@ -27,7 +27,7 @@ pub(super) enum Relation {
 
 /// Determines how a stream relates to the journal. Events are stored in order, so if the last event that both should
 /// have matches, the earlier ones do, too. That also holds under another name, as for a promoted mirror.
-pub(super) async fn compare(
+pub(crate) async fn compare(
     journal: &dyn Journal,
     head: &Head,
     stream: &dyn JournaledStream,
@@ -91,7 +91,7 @@ async fn last_entry(journal: &dyn Journal, head: &Head, up_to: u64) -> Result<Op
 
 /// Returns the plan (entries written before their messages were sent) if it goes beyond the pages, and if the stream
 /// has followed it so far.
-pub(super) async fn valid_plan(
+pub(crate) async fn valid_plan(
     head: &Head,
     stream: &dyn JournaledStream,
     state: &StreamState,

@@ -15,17 +15,17 @@ use waljet_fault::Fault;
 use super::{Head, Journal, JournalChange};
 
 /// How many bytes of pages are read at once.
-pub(super) const READ_BYTES: usize = 256 * 1024;
+pub(crate) const READ_BYTES: usize = 256 * 1024;
 
 /// Returns how many bytes of pages to read now, and raises `bytes` for the next call. Most searches end after a few
 /// pages, so a caller starts with 0, which reads one page.
-pub(super) fn next_read_size(bytes: &mut usize) -> usize {
+pub(crate) fn next_read_size(bytes: &mut usize) -> usize {
     let next = (*bytes * 4).clamp(2048, READ_BYTES);
     std::mem::replace(bytes, next)
 }
 
 /// Raises the floor, and notes when the event below it was stored.
-pub(super) async fn raise_floor(journal: &dyn Journal, floor: u64) -> Result<(), Fault> {
+pub(crate) async fn raise_floor(journal: &dyn Journal, floor: u64) -> Result<(), Fault> {
     let entries = journal.pages(floor - 1, 0).await?.pop().and_then(|page| page.entries()).unwrap_or_default();
     let below = entries.iter().find(|entry| entry.sequence == floor - 1);
     journal.change(JournalChange::RaiseFloor(floor, below.map(|entry| entry.stored_at))).await
@@ -33,7 +33,7 @@ pub(super) async fn raise_floor(journal: &dyn Journal, floor: u64) -> Result<(),
 
 /// Returns the first sequence that has not expired: the one after the leading events that were stored longer ago than
 /// `age`. If there are none, that is the floor.
-pub(super) async fn first_younger(
+pub(crate) async fn first_younger(
     journal: &dyn Journal,
     head: &Head,
     age: Duration,

@@ -171,7 +171,7 @@ impl JournalPage {
     }
 
     /// Returns the prefix of the page that ends at `last`; `None` if the page does not contain that sequence.
-    pub(super) fn up_to(&self, last: u64) -> Option<Self> {
+    pub(crate) fn up_to(&self, last: u64) -> Option<Self> {
         let mut writer = PageWriter::new(self.first(), self.source());
         self.entries()?.iter().filter(|entry| entry.sequence <= last).for_each(|entry| writer.push(entry, None));
         self.range.contains(&last).then(|| writer.finish(last))

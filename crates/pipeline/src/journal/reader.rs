@@ -77,7 +77,7 @@ impl<'a> JournalReader<'a> {
     }
 
     /// Prepares to read a range for a refill.
-    pub(super) fn for_refill(journal: &'a dyn Journal, plan: Option<JournalPage>, range: RangeInclusive<u64>) -> Self {
+    pub(crate) fn for_refill(journal: &'a dyn Journal, plan: Option<JournalPage>, range: RangeInclusive<u64>) -> Self {
         Self { purpose: Purpose::Refill(plan), ..Self::new(journal, None, range) }
     }
 
@@ -169,7 +169,7 @@ impl<'a> JournalReader<'a> {
     }
 
     /// Returns whether the entry that was returned last comes from a page of sent messages, or from a read-back.
-    pub(super) fn source(&self, entry: &JournalEntry) -> PageSource {
+    pub(crate) fn source(&self, entry: &JournalEntry) -> PageSource {
         if sequences::contains(&self.read_back, entry.sequence) { PageSource::ReadBack } else { PageSource::Sent }
     }
 

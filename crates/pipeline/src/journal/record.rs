@@ -35,7 +35,7 @@ use crate::{StoredEvent, StreamMark};
 const CONSUMED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Removes the expired entries of a record, if the stream has changed since the `previous` poll.
-pub(super) async fn expire_record(
+pub(crate) async fn expire_record(
     journal: &dyn Journal,
     (previous, state): (Option<&StreamState>, &StreamState),
     now: Timestamp,
@@ -56,14 +56,14 @@ pub(super) async fn expire_record(
 }
 
 /// Returns a page without entries.
-pub(super) fn empty_page(first: u64, last: u64) -> JournalPage {
+pub(crate) fn empty_page(first: u64, last: u64) -> JournalPage {
     PageWriter::new(first, PageSource::Recorded).finish(last)
 }
 
 /// Returns whether a journal has each event that the stream had acknowledged in a `known` state. It does not if the
 /// relay has published without a journal since. `last` is the journal's last entry, and `confirmed` the position from
 /// which the source sends events again.
-pub(super) fn covers(head: &Head, last: Option<&JournalEntry>, known: Option<&StreamMark>, confirmed: Lsn) -> bool {
+pub(crate) fn covers(head: &Head, last: Option<&JournalEntry>, known: Option<&StreamMark>, confirmed: Lsn) -> bool {
     let Some((known, event)) = known.and_then(|known| Some((known, known.event?))) else { return true };
     // If the entry numbers of a record are ahead of the sequences, compare positions instead. Only a confirmed event
     // must be in the record: in `lanes` mode, one that has overtaken an earlier event is not recorded yet.
@@ -77,7 +77,7 @@ pub(super) fn covers(head: &Head, last: Option<&JournalEntry>, known: Option<&St
 }
 
 /// Reads the last entry that is not a dead letter, among the last pages.
-pub(super) async fn last_row_entry(journal: &dyn Journal, head: &Head) -> Result<Option<JournalEntry>, Fault> {
+pub(crate) async fn last_row_entry(journal: &dyn Journal, head: &Head) -> Result<Option<JournalEntry>, Fault> {
     const SEARCHED_PAGES: usize = 8;
     let mut end = head.end;
     for _ in 0..SEARCHED_PAGES {
@@ -95,7 +95,7 @@ pub(super) async fn last_row_entry(journal: &dyn Journal, head: &Head) -> Result
 /// Returns a gap if the stream has lost the relay's `last` event in a restart of NATS. After a power cut, the stream
 /// can keep its last sequence, so comparing it with the checkpoint does not show that loss. [`Head::servers`] is the
 /// run of NATS in which the event was seen. In a record of release 0.7.0, it is empty if the event was purged.
-pub(super) async fn lost_last_event(
+pub(crate) async fn lost_last_event(
     journal: &dyn Journal,
     head: &Head,
     (stream, state): (&dyn JournaledStream, &StreamState),

@@ -88,13 +88,13 @@ impl Holes {
 
     /// Returns a gap if the holes include the newest events of a shared stream, whose last remaining event is `tail`.
     /// Stopping there lets a repair publish them again in order, before the relay publishes anything newer.
-    pub(super) fn as_lost_end(&self, tail: Option<StoredEvent>) -> Option<Fault> {
+    pub(crate) fn as_lost_end(&self, tail: Option<StoredEvent>) -> Option<Fault> {
         let is_at_end = tail.is_none_or(|tail| tail.sequence < self.last_sequence);
         (self.is_in_shared_stream && is_at_end).then(|| stream_went_back(self.describe()))
     }
 
     /// Returns how many of the missing events had a lower sequence.
-    pub(super) fn count_before(&self, sequence: u64) -> u64 {
+    pub(crate) fn count_before(&self, sequence: u64) -> u64 {
         self.events - sequences::count(&sequences::after(&self.sequences, sequence.saturating_sub(1)))
     }
 
@@ -343,7 +343,7 @@ async fn sequences_with_own_events(
 
 /// Returns the [deleted](Head::deleted) sequences that had no event when they were read back, and are not recorded as
 /// replayed copies either.
-pub(super) async fn without_entries(journal: &dyn Journal, head: &Head) -> Result<Vec<RangeInclusive<u64>>, Fault> {
+pub(crate) async fn without_entries(journal: &dyn Journal, head: &Head) -> Result<Vec<RangeInclusive<u64>>, Fault> {
     let among = sequences::without(&head.deleted, &sequences::union(head.copies.values().flatten().cloned()));
     let (mut found, mut next) = (Vec::new(), head.floor);
     while let Some(from) = sequences::next(&among, next) {

@@ -216,7 +216,7 @@ pub struct StreamState {
 }
 
 impl StreamState {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.first > self.last
     }
 

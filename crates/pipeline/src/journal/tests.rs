@@ -19,6 +19,7 @@ use super::comparison::{Relation, compare, valid_plan};
 use super::pending_pages::PAGE;
 use super::*;
 use crate::log::tests::TestLog;
+use crate::restore::*;
 use crate::testing::{Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryJournal, message};
 use crate::{Checkpoint, Confirmed, OutboundMessage, Placement, Sink, Visible, error};
 

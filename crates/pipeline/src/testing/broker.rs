@@ -24,7 +24,7 @@ use waljet_fault::{Action, Code, Fault};
 pub use self::sink::{MAX_IN_FLIGHT, SimulatedSink};
 use crate::error::SAME_ID;
 use crate::read_back::{MAX_REORDERING, ReadLimits};
-use crate::recovery::RetainedRange;
+use crate::restore::catch_up::RetainedRange;
 use crate::{Ack, IdDigest, Rejection, StoredEvent, StreamMark};
 
 /// The probabilities of the broker's faults.

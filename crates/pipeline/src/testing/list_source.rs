@@ -9,7 +9,7 @@ use waljet_fault::Fault;
 
 use super::{SimulatedSink, options, status_tracker};
 use crate::journal::Recorder;
-use crate::recovery::{PassStore, Passed};
+use crate::restore::catch_up::{PassStore, Passed};
 use crate::{
     ChangeSource, Confirmed, DeadLetterOptions, DeadLetters, Frame, Identity, KnownRows, Pipeline, PipelineOptions,
     PipelineParts, Resume, WindowOptions,

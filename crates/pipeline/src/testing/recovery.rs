@@ -19,7 +19,7 @@ use super::{
 };
 use crate::dead_letter::LossChecked;
 use crate::journal::{Limit, Recorder, Survey, Surveyor, TableLimits};
-use crate::recovery::{
+use crate::restore::catch_up::{
     KeptSlot, KnownId, Missing, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, RecoveryBackend,
     RetainedRange, RowAge, RowId, Rows, ServerState, SlotPosition, TableSnapshot,
 };

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Code;
 use waljet_pipeline::error::STREAM_WENT_BACK;
-use waljet_pipeline::recovery::Policy;
+use waljet_pipeline::restore::catch_up::Policy;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Fence, MemoryCheckpoints, Repair, SimulatedDatabase, SimulatedTransaction, SourceFaults, key,
     options, status_tracker,

@@ -15,8 +15,10 @@ use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry, Stored};
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_broker, check_history};
 use waljet_pipeline::diagnosis::{Cause, Fact, Facts, ServerFacts, SlotFacts, diagnose};
 use waljet_pipeline::error::{CATCH_UP_BLIND, JOURNAL};
-use waljet_pipeline::journal::{Boundary, Holes, Recorder, Refill, RefillPolicy, accept_holes, find_holes, trim};
-use waljet_pipeline::recovery::{Policy, after_lost_checkpoint, is_transient};
+use waljet_pipeline::journal::{Boundary, Holes, Recorder, accept_holes, find_holes, trim};
+use waljet_pipeline::restore::catch_up::{Policy, after_lost_checkpoint};
+use waljet_pipeline::restore::is_transient;
+use waljet_pipeline::restore::{Refill, RefillPolicy};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Repair, SimulatedDatabase,
     SimulatedTransaction, SourceFaults, key, options, status_tracker,

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use waljet_fault::{Code, Fault};
 use waljet_pipeline::diagnosis::{Authority, Fact, Facts, Flags, Restoration, Step};
 use waljet_pipeline::error::{CATCH_UP, REFILL_REFUSED, SLOT_ACTIVE, SLOT_MOVED, STREAM_WENT_BACK, WAL_REMOVED};
-use waljet_pipeline::journal::RefillBlockReason;
-use waljet_pipeline::recovery::{LoopOptions, Refilled, Relay, main_loop};
+use waljet_pipeline::restore::RefillBlockReason;
+use waljet_pipeline::restore::{LoopOptions, Refilled, Relay, main_loop};
 
 /// A relay that stops at each of `gaps`, and logs the steps.
 #[derive(Default)]

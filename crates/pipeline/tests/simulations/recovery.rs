@@ -13,7 +13,7 @@ use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pipeline::diagnosis::{Authority, Cause, Diagnosis, Flags, plan};
 use waljet_pipeline::error::STREAM_WENT_BACK;
-use waljet_pipeline::recovery::{Policy, after_new_slot};
+use waljet_pipeline::restore::catch_up::{Policy, after_new_slot};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Fence, Flaw, MemoryCheckpoints, MemoryDeadLetters, Repair, SimulatedDatabase,
     SimulatedTransaction, SourceFaults, key, options, status_tracker,

@@ -11,7 +11,8 @@ use tokio::time::{sleep, timeout};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::diagnosis::Cause;
-use waljet_pipeline::journal::{Journal, Recorder, Refill, RefillBlockReason, RefillPolicy};
+use waljet_pipeline::journal::{Journal, Recorder};
+use waljet_pipeline::restore::{Refill, RefillBlockReason, RefillPolicy};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryJournal, Repair, SimulatedDatabase, SimulatedTransaction,
     SourceFaults, key, options, status_tracker,

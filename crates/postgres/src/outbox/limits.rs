@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::journal::{Limit, Survey, TableLimits};
-use waljet_pipeline::recovery::RowAge;
+use waljet_pipeline::restore::catch_up::RowAge;
 use waljet_pipeline::{OutboxTable, Visible};
 
 use super::row::{NEXT_ROW_TIMEOUT, RowOptions, micros, until_writers_end_quietly};

@@ -28,7 +28,7 @@ use waljet_event::Lsn;
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Code, Fault, hint};
 use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
-use waljet_pipeline::recovery::TableSnapshot;
+use waljet_pipeline::restore::catch_up::TableSnapshot;
 use waljet_pipeline::{
     ChangeSource, ColumnLayout, Confirmed, EventIds, Frame, Identity, Resume, SourceChange, TableLayout, Visible,
     constant,

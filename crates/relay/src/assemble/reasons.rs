@@ -8,7 +8,7 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::{Code, Fault, Hint};
 use waljet_job::units::human_bytes;
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::RefillProgress;
+use waljet_pipeline::restore::RefillProgress;
 use waljet_pipeline::{Paused, PipelineStatus};
 use waljet_postgres::error::{CATCH_UP, SILENT};
 use waljet_postgres::{InvisibleTransaction, PublicationState, SlotState, SourceState};

@@ -16,9 +16,8 @@ use tokio::sync::watch;
 use waljet_fault::{Code, Fault, Hint, hint};
 use waljet_jetstream::SinkWatch;
 use waljet_job::now;
-use waljet_pipeline::journal::{
-    EvictionBlocker, Holes, JournalMode, JournalView, LateReader, RefillProgress, Shortfall,
-};
+use waljet_pipeline::journal::{EvictionBlocker, Holes, JournalMode, JournalView, LateReader, Shortfall};
+use waljet_pipeline::restore::RefillProgress;
 use waljet_pipeline::status::CheckpointStatus;
 use waljet_pipeline::{ConnectionState, EventCounts, PipelineStatus, RelayComponent, StatusTracker};
 use waljet_postgres::SourceState;

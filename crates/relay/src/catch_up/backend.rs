@@ -1,6 +1,6 @@
 //! Gives a *catch-up* its access to PostgreSQL and NATS. A catch-up runs when the replication slot cannot supply all
 //! missing events, for example because the slot was lost. It takes a snapshot of the outbox tables, and publishes the
-//! rows that the stream lacks. `waljet_pipeline::recovery` makes the decisions, and calls [`RecoveryBackend`], which
+//! rows that the stream lacks. `waljet_pipeline::restore::catch_up` makes the decisions, and calls [`RecoveryBackend`], which
 //! this module implements, to read the slot's state, drop the slot, and take the snapshot.
 //!
 //! The backend is built in two steps. `RecoveryServers::read` creates a read-only one, which is enough for a dry run.
@@ -18,7 +18,9 @@ use waljet_jetstream::StreamOfJournal;
 use waljet_job::now;
 use waljet_pipeline::journal::Recorder;
 use waljet_pipeline::poll::LeaseClaim;
-use waljet_pipeline::recovery::{Compare, KeptSlot, RecoveryBackend, ServerState, SlotPosition, TableSnapshot};
+use waljet_pipeline::restore::catch_up::{
+    Compare, KeptSlot, RecoveryBackend, ServerState, SlotPosition, TableSnapshot,
+};
 use waljet_pipeline::{IdDigest, OutboxTable, ReplaySelection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};

@@ -7,7 +7,7 @@ use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Check, Fault, hint};
 use waljet_job::Job;
 use waljet_pipeline::journal::Journal;
-use waljet_pipeline::recovery::{Compare, Forecast, Missing};
+use waljet_pipeline::restore::catch_up::{Compare, Forecast, Missing};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::identify;
 use waljet_postgres::installation::earlier_rows::EarlierRows;

@@ -4,7 +4,7 @@
 
 use waljet_fault::Fault;
 use waljet_pipeline::poll::{LeaseClaim, LeaseStore, Tables, keep_lease};
-use waljet_pipeline::recovery::Compare;
+use waljet_pipeline::restore::catch_up::Compare;
 use waljet_pipeline::{Checkpoint, Checkpoints, Identity, Replace};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{CatchUpLock, PolledDatabase, SharedControlConnection};

@@ -1,5 +1,5 @@
 //! Runs the passes of a catch-up, which publishes the events that the stream lacks. Each pass is a relay with a finite
-//! source: the snapshot of the outbox tables, or a range of WAL. `waljet_pipeline::recovery` chooses the passes.
+//! source: the snapshot of the outbox tables, or a range of WAL. `waljet_pipeline::restore::catch_up` chooses the passes.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Progress, Shutdown};
 use waljet_pipeline::error::PUBLICATION_MISSING;
-use waljet_pipeline::recovery::{KeptSlot, Pass, PassStore, Passed, Passes};
+use waljet_pipeline::restore::catch_up::{KeptSlot, Pass, PassStore, Passed, Passes};
 use waljet_postgres::ReplaySource;
 use waljet_postgres::error::CATCH_UP;
 

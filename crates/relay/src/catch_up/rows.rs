@@ -1,7 +1,7 @@
 //! Implements the queries of a catch-up (which publishes missing events from the outbox) against the real servers:
 //! which rows are in the tables, and which of their events are in the stream, in the slot, or among the dead letters.
 //!
-//! Nothing is decided here. [`waljet_pipeline::recovery`] calls the queries and draws the conclusions, so that the
+//! Nothing is decided here. [`waljet_pipeline::restore::catch_up`] calls the queries and draws the conclusions, so that the
 //! simulations can run the same rules. For example, it finds the missing events by taking the ids in the tables, and
 //! removing those that are stored and those that the slot will still send.
 //!
@@ -19,7 +19,7 @@ use waljet_fault::{Check, Fault, Finding};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::journal::{Head, TableLimits};
-use waljet_pipeline::recovery::{KeptSlot, KnownId, Missing, RetainedRange, RowAge, RowId, Rows};
+use waljet_pipeline::restore::catch_up::{KeptSlot, KnownId, Missing, RetainedRange, RowAge, RowId, Rows};
 use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, ReplaySelection, SurveyedEvent, Visible, survey};
 use waljet_postgres::slot::LONG_CREATE_TIMEOUT;
 use waljet_postgres::{

@@ -5,7 +5,7 @@
 use waljet_fault::{Action, Check, Fault};
 use waljet_jetstream::{CheckpointBucket, InitResult, StreamOptions};
 use waljet_job::now;
-use waljet_pipeline::recovery::after_lost_checkpoint;
+use waljet_pipeline::restore::catch_up::after_lost_checkpoint;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
 use waljet_postgres::{CatchUpLock, identify, slot};
 

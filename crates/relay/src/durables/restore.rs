@@ -14,9 +14,9 @@ use waljet_jetstream::error::{PERMISSION, RESOURCES, STREAM_FULL};
 use waljet_jetstream::{ConsumerReport, PARKED, RecordedConsumer};
 use waljet_job::now;
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{
-    Obstacle, Originals, Placement, Refill, RefillProgress, Republication, Sequences, StreamState, foreign_subjects,
-    place,
+use waljet_pipeline::journal::{Originals, StreamState};
+use waljet_pipeline::restore::{
+    Obstacle, Placement, Refill, RefillProgress, Republication, Sequences, foreign_subjects, place,
 };
 use waljet_pipeline::{Sink, log_fault};
 use waljet_postgres::sql::quote_literal;

@@ -8,10 +8,8 @@ use waljet_jetstream::error::{PERMISSION, STREAM_MISSING};
 use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, ConsumerReport, RecordedConsumer, StreamOfJournal};
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::diagnosis::Cause;
-use waljet_pipeline::journal::{
-    ConsumerFacts, Head, Journal, JournaledStream, Placement, Remains, Sequences, StreamLoss, StreamState,
-    foreign_subjects, place,
-};
+use waljet_pipeline::journal::{Head, Journal, JournaledStream, StreamState};
+use waljet_pipeline::restore::{ConsumerFacts, Placement, Remains, Sequences, StreamLoss, foreign_subjects, place};
 
 use crate::{RelayOptions, checkpoint};
 

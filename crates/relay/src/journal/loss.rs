@@ -9,7 +9,8 @@ use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
 use waljet_jetstream::StreamOfJournal;
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_pipeline::journal::{self, Head, Journal, JournalReader, JournaledStream, can_refill, consumed_or_lost};
+use waljet_pipeline::journal::{self, Head, Journal, JournalReader, JournaledStream};
+use waljet_pipeline::restore::{can_refill, consumed_or_lost};
 use waljet_pipeline::{IdDigest, StreamMark};
 
 use super::{table, usable_head};

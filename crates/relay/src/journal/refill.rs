@@ -12,9 +12,9 @@ use waljet_fault::{Action, Fault};
 use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, JetStreamSink, ModeChoice, PublisherOptions, StreamOfJournal};
 use waljet_job::now;
 use waljet_pipeline::error::{REFILL, SLOT_ACTIVE};
-use waljet_pipeline::journal::{
-    Head, JournaledStream, Refill, RefillBlockReason, RefillPolicy, RefillProgress, Republication, Sequences,
-    StreamState, can_refill, count_evicted,
+use waljet_pipeline::journal::{Head, JournaledStream, StreamState};
+use waljet_pipeline::restore::{
+    Refill, RefillBlockReason, RefillPolicy, RefillProgress, Republication, Sequences, can_refill, count_evicted,
 };
 use waljet_pipeline::{BrokerView, Checkpoint, log_fault};
 use waljet_postgres::JournalTable;

@@ -10,7 +10,8 @@
 use waljet_fault::Fault;
 use waljet_jetstream::{JetStreamSink, StreamOfJournal};
 use waljet_job::now;
-use waljet_pipeline::journal::{Head, Journal, JournaledStream, Refill, RefillBlockReason, RefillProgress};
+use waljet_pipeline::journal::{Head, Journal, JournaledStream};
+use waljet_pipeline::restore::{Refill, RefillBlockReason, RefillProgress};
 use waljet_postgres::{ConnectOptions, JournalTable};
 
 use super::cache::cache;

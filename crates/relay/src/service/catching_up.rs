@@ -9,7 +9,7 @@ use tracing::warn;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Reporter, Shutdown};
 use waljet_pipeline::RelayComponent;
-use waljet_pipeline::recovery::RecoveryOptions;
+use waljet_pipeline::restore::catch_up::RecoveryOptions;
 use waljet_postgres::CatchUpLock;
 use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
 use waljet_postgres::slot::waits;

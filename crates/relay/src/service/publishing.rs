@@ -16,7 +16,7 @@ use waljet_job::error::ABORTED;
 use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_pipeline::diagnosis::gap::with_new_slot;
 use waljet_pipeline::error::{NOT_DRAINED, SLOT_INVALIDATED, WAL_REMOVED};
-use waljet_pipeline::recovery::Policy;
+use waljet_pipeline::restore::catch_up::Policy;
 use waljet_pipeline::{Pipeline, Stopped};
 use waljet_postgres::installation::backfill;
 

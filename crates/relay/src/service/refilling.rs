@@ -4,8 +4,9 @@ use tracing::info;
 use waljet_job::Reporter;
 use waljet_pipeline::RelayComponent;
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{RefillPolicy, RefillProgress};
-use waljet_pipeline::recovery::{Policy, Refilled};
+use waljet_pipeline::restore::Refilled;
+use waljet_pipeline::restore::catch_up::Policy;
+use waljet_pipeline::restore::{RefillPolicy, RefillProgress};
 
 use super::RelayService;
 use crate::assemble::{Refilling, StatusViews};

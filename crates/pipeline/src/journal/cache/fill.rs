@@ -24,7 +24,7 @@ impl Cache {
     ///
     /// `spare` is set on a standby, which keeps a stream filled in case it takes over. Nothing else evicts messages
     /// from that stream, so its older messages are dropped here. The database still has all of them.
-    pub(in crate::journal) async fn first_to_fill(
+    pub(crate) async fn first_to_fill(
         &self,
         (journal, originals): (&dyn Journal, &mut impl Originals),
         lost: RangeInclusive<u64>,

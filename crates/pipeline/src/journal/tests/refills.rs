@@ -8,8 +8,8 @@ use waljet_event::{Subject, headers};
 use super::requests::Watched;
 use super::*;
 use crate::dead_letter::LetterSearch;
-use crate::journal::publisher::{Interruption, RefillPublisher, RefillStep};
-use crate::journal::refill::{RefillOptions, Refilled};
+use crate::restore::publisher::{Interruption, RefillPublisher, RefillStep};
+use crate::restore::refill::{RefillOptions, Refilled};
 use crate::{Ack, IdDigest, Opened, Rejection, StreamMark};
 
 /// An outbox that lacks the rows of these events. Event 9 has another subject by now, and the id `large` means 300 KiB.

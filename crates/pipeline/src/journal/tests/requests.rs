@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use super::*;
 use crate::journal::expiry::RefilledExpiry;
 use crate::journal::purge::{ConsumerList, PurgeFacts, PurgeableStream, Removal};
-use crate::journal::refill::RefillOptions;
+use crate::restore::refill::RefillOptions;
 
 /// A spy that forwards requests to both simulated servers, and records those that change something.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@ use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::journal::{Recorder, TableLimits};
 use waljet_pipeline::poll::LeaseStore;
-use waljet_pipeline::recovery::{
+use waljet_pipeline::restore::catch_up::{
     KeptSlot, KnownId, Missing, Pass, PassStore, Passed, Passes, Policy, Recovery, RecoveryBackend, RecoveryOptions,
     RetainedRange, RowAge, RowId, Rows, ServerState, SlotPosition, TableSnapshot,
 };

@@ -16,11 +16,12 @@ use waljet_pipeline::diagnosis::{
 use waljet_pipeline::error::SLOT_MISSING;
 use waljet_pipeline::journal::purge::Holds;
 use waljet_pipeline::journal::{
-    Boundary, Journal, JournalEntry, Limit, Originals, Recorder, Refill, RefillPolicy, Survey, Surveyor, TableLimits,
-    expire, find_holes, trim,
+    Boundary, Journal, JournalEntry, Limit, Originals, Recorder, Survey, Surveyor, TableLimits, expire, find_holes,
+    trim,
 };
 use waljet_pipeline::poll::{PollOptions, PollSource};
-use waljet_pipeline::recovery::{LoopOptions, Refilled, Relay, main_loop};
+use waljet_pipeline::restore::{LoopOptions, Refilled, Relay, main_loop};
+use waljet_pipeline::restore::{Refill, RefillPolicy};
 use waljet_pipeline::testing::{SimulatedSink, options, status_tracker};
 use waljet_pipeline::{
     ChangeSource, Checkpoint, Checkpoints, Identity, OutboundMessage, Pipeline, PipelineOptions, PipelineParts,

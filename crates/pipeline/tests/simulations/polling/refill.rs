@@ -3,7 +3,8 @@
 use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::diagnosis::Cause;
-use waljet_pipeline::journal::{JournalEntry, Originals, Refill, RefillPolicy};
+use waljet_pipeline::journal::{JournalEntry, Originals};
+use waljet_pipeline::restore::{Refill, RefillPolicy};
 use waljet_pipeline::testing::options;
 use waljet_pipeline::{
     BrokerView, DeadLetters, MessageOptions, OutboundMessage, PipelineOptions, Restorer, StreamMark,

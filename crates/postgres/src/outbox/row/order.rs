@@ -7,7 +7,7 @@
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
-use waljet_pipeline::recovery::Missing;
+use waljet_pipeline::restore::catch_up::Missing;
 use waljet_pipeline::{Columns, constant};
 
 use super::RowOptions;

@@ -7,7 +7,7 @@
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pipeline::poll::LeaseStore;
-use waljet_pipeline::recovery::TableSnapshot;
+use waljet_pipeline::restore::catch_up::TableSnapshot;
 use waljet_pipeline::{Confirmed, Identity, Visible};
 
 use super::{ReadPurpose, TableRows, TableSource, count_rows, pending_tables, stored_before};

@@ -18,7 +18,6 @@
 //! traits contain no logic, so that all rules can run in the simulation.
 
 mod loss;
-mod main_loop;
 mod missing;
 mod operator;
 mod options;
@@ -34,7 +33,6 @@ use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 
-pub use self::main_loop::{LoopOptions, Refilled, Relay, is_transient, main_loop};
 pub use self::missing::Forecast;
 pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
 pub use self::options::{Compare, InDoubt, RecoveryOptions};

@@ -11,8 +11,8 @@ use waljet_fault::{Action, Code, Fault, hint};
 
 use crate::diagnosis::{Authority, Cause, Diagnosis, Facts, Flags, Plan, Step, diagnose, plan};
 use crate::error::{CATCH_UP, CATCH_UP_BLIND, REFILL_REFUSED, SLOT_ACTIVE};
-use crate::journal::RefillBlockReason;
 use crate::log_fault;
+use crate::restore::RefillBlockReason;
 
 /// The operations of one process. Each may end the loop instead of returning, as at a shutdown.
 pub trait Relay {

@@ -29,14 +29,16 @@ use waljet_fault::{Action, Fault, counted, hint};
 
 use self::present::PresentEvents;
 use super::publisher::open;
-use super::purge::Removal;
-use super::record::{covers, empty_page, last_row_entry, lost_last_event};
-use super::{
-    EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalReader, JournaledStream, Originals, Refill,
-    RefillBlockReason, RefillPolicy, RefillProgress, StreamState, find_holes,
-};
-use crate::diagnosis::{BrokerComparison, Cause, stream_went_back};
+use super::{Refill, RefillBlockReason, RefillPolicy, RefillProgress};
+use crate::diagnosis::{BrokerComparison, Cause};
 use crate::error::{CATCH_UP_BLIND, REFILL, SAME_ID, STREAM_WENT_BACK};
+use crate::journal::purge::Removal;
+use crate::journal::record::{covers, empty_page, last_row_entry, lost_last_event};
+use crate::journal::unfinished_repair;
+use crate::journal::{
+    EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalReader, JournaledStream, Originals, StreamState,
+    find_holes,
+};
 use crate::{BrokerView, Checkpoint, DeadLetters, OutboundMessage, Placement, Sink, StoredEvent, StreamMark};
 
 /// What became of the lost events.
@@ -368,11 +370,6 @@ pub async fn lost_end(
         }
         _ => Ok(None),
     }
-}
-
-/// Returns the gap of a repair that was interrupted.
-pub(super) fn unfinished_repair(head: &Head) -> Fault {
-    stream_went_back(format!("stream {:?} has lost messages, and their repair was interrupted", head.stream))
 }
 
 /// Returns the fault for a stream that has lost messages, and also removes those that were consumed.

@@ -6,9 +6,10 @@ use std::collections::HashMap;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use crate::journal::remains::{in_steps, own_events};
-use crate::journal::room::first_unexpired;
-use crate::journal::{Head, Journal, JournalEntry, JournalReader, JournaledStream, Remains, StreamState};
+use crate::journal::{Head, Journal, JournalEntry, JournalReader, JournaledStream, StreamState};
+use crate::restore::Remains;
+use crate::restore::remains::{in_steps, own_events};
+use crate::restore::room::first_unexpired;
 use crate::{Checkpoint, IdDigest};
 
 /// The relay's events in a stream. Those that are known to be in their places may be left out.

@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use waljet_event::{Lsn, Position, headers};
 use waljet_fault::{Action, Fault};
 
-use super::{Journal, JournalChange, JournaledStream};
 use crate::error::REFILL;
+use crate::journal::{Journal, JournalChange, JournaledStream};
 use crate::{Ack, Opened, OutboundMessage, Placement, Sink};
 
 /// The maximum number of bytes in flight, not counting the last message.
@@ -22,7 +22,7 @@ const BYTES_IN_FLIGHT: usize = 8 * 1024 * 1024;
 
 /// What to do with the next sequences of the stream.
 #[derive(Debug)]
-pub(super) enum RefillStep {
+pub(crate) enum RefillStep {
     /// The next sequence gets this message.
     Store(Arc<OutboundMessage>),
     /// Leaves these sequences empty. The number says how many of them had a message that was lost, not deleted.
@@ -31,7 +31,7 @@ pub(super) enum RefillStep {
 
 /// Why the publisher has ended before the last step.
 #[derive(Debug)]
-pub(super) enum Interruption {
+pub(crate) enum Interruption {
     /// A message was permanently rejected, was a duplicate, or got an unexpected sequence.
     NotStored,
     /// The message of this sequence exceeds the stream's limit.
@@ -48,12 +48,12 @@ impl From<Fault> for Interruption {
 
 /// Opens the stream without reading anything back. A refill needs only the stream's last sequence to know where to
 /// continue.
-pub(super) async fn open(sink: &mut impl Sink) -> Result<Opened, Fault> {
+pub(crate) async fn open(sink: &mut impl Sink) -> Result<Opened, Fault> {
     sink.open(&Position { commit_lsn: Lsn(u64::MAX), ..Position::default() }, None, None).await
 }
 
 /// Sends steps to a sink, and checks the sequence of each acknowledgement.
-pub(super) struct RefillPublisher<'a, K> {
+pub(crate) struct RefillPublisher<'a, K> {
     sink: &'a mut K,
     stream: &'a dyn JournaledStream,
     /// The last sequence that is stored or empty.
@@ -61,14 +61,14 @@ pub(super) struct RefillPublisher<'a, K> {
     /// The messages that were acknowledged.
     stored: u64,
     /// The sequences that were left empty although nobody had deleted their messages.
-    pub(super) missing: u64,
+    pub(crate) missing: u64,
     /// Whether the stream has no message yet.
     is_empty: bool,
     /// `None` while the sink has to be opened (again) at the right sequence.
     generation: Option<Generation>,
     /// The journal in which to record the sequences that stay empty, and the name under which the status reports them.
     /// `None` on a standby.
-    pub(super) journal: Option<(&'a dyn Journal, String)>,
+    pub(crate) journal: Option<(&'a dyn Journal, String)>,
 }
 
 /// The messages in flight since the sink was last opened. Each has a *token*, counted from 0, by which its
@@ -83,17 +83,17 @@ struct Generation {
 }
 
 impl<'a, K: Sink> RefillPublisher<'a, K> {
-    pub(super) fn new(sink: &'a mut K, stream: &'a dyn JournaledStream, last: u64, is_empty: bool) -> Self {
+    pub(crate) fn new(sink: &'a mut K, stream: &'a dyn JournaledStream, last: u64, is_empty: bool) -> Self {
         Self { sink, stream, reached: last, stored: 0, missing: 0, is_empty, generation: None, journal: None }
     }
 
     /// Counts the refilled messages in a stream that ends at `last`, including those in flight at an interruption.
-    pub(super) fn stored_up_to(&self, last: u64) -> u64 {
+    pub(crate) fn stored_up_to(&self, last: u64) -> u64 {
         self.stored + last.saturating_sub(self.reached).min(self.in_flight() as u64)
     }
 
     /// Executes steps until the channel closes and all are done. `on_progress` receives the last finished sequence.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &mut self,
         mut steps: mpsc::Receiver<Vec<RefillStep>>,
         mut on_progress: impl FnMut(u64) + Send,

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 
 use waljet_fault::Fault;
 
-use super::{Head, Journal, JournalEntry, JournalReader, JournaledStream, PageSource, StreamState};
 use crate::StoredEvent;
+use crate::journal::{Head, Journal, JournalEntry, JournalReader, JournaledStream, PageSource, StreamState};
 
 /// How many sequences are read from the stream at once.
 const STEP: u64 = 8192;

@@ -22,15 +22,15 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Fault, hint};
 
 use self::walk::Walk;
-use super::comparison::{Relation, compare, valid_plan};
+use super::Remains;
 use super::publisher::{Interruption, RefillPublisher, open};
 use super::room::{Room, first_unexpired};
-use super::{
-    Cache, Copies, Head, Journal, JournalChange, JournalReader, JournaledStream, Originals, Remains, StreamState,
-    removals,
-};
 use crate::Sink;
 use crate::error::REFILL;
+use crate::journal::comparison::{Relation, compare, valid_plan};
+use crate::journal::{
+    Cache, Copies, Head, Journal, JournalChange, JournalReader, JournaledStream, Originals, StreamState, removals,
+};
 
 /// How many batches of messages can wait for the publisher.
 const BATCHES: usize = 8;
@@ -66,14 +66,14 @@ pub enum RefillPolicy {
 
 /// How far a refill must get, and what it may do on the way.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RefillOptions {
+pub(crate) struct RefillOptions {
     /// The last sequence of the checkpoint.
-    pub(super) confirmed: u64,
-    pub(super) policy: RefillPolicy,
+    pub(crate) confirmed: u64,
+    pub(crate) policy: RefillPolicy,
     /// Whether this is a standby's spare stream, while another relay publishes and writes the journal.
-    pub(super) stands_by: bool,
+    pub(crate) stands_by: bool,
     /// The current time, for the age of the events.
-    pub(super) now: Timestamp,
+    pub(crate) now: Timestamp,
 }
 
 /// How far a refill has come.
@@ -87,21 +87,21 @@ pub struct RefillProgress {
 
 /// The result of a refill that has reached the checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Refilled {
+pub(crate) struct Refilled {
     /// The name of the stream.
-    pub(super) stream: String,
+    pub(crate) stream: String,
     /// When the stream was created.
-    pub(super) created: String,
+    pub(crate) created: String,
     /// Whether anything had to be done.
-    pub(super) has_changed: bool,
+    pub(crate) has_changed: bool,
     /// The events that were stored again.
-    pub(super) events: u64,
+    pub(crate) events: u64,
     /// The sequences that stay empty although nobody had deleted their messages.
-    pub(super) missing: u64,
+    pub(crate) missing: u64,
     /// Those of them that had an event of this relay, whose row is gone.
-    pub(super) without_row: u64,
+    pub(crate) without_row: u64,
     /// The events whose subject or headers are not what they were.
-    pub(super) different: u64,
+    pub(crate) different: u64,
 }
 
 /// Why a refill cannot reach the checkpoint.
@@ -168,7 +168,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     /// # Errors
     ///
     /// A fault of a server. The refill can then be repeated.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &mut self,
         options: RefillOptions,
         on_progress: &mut (dyn FnMut(RefillProgress) + Send),

@@ -6,8 +6,8 @@
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 
-use super::floor::first_younger;
-use super::{Head, Journal, JournalEntry, JournalReader, JournaledStream, Originals, StreamState};
+use crate::journal::floor::first_younger;
+use crate::journal::{Head, Journal, JournalEntry, JournalReader, JournaledStream, Originals, StreamState};
 
 /// What a file store adds to the subject, the headers and the payload of a message. A memory store adds less.
 const FRAMING: usize = 34 + "NATS/1.0\r\n\r\n".len();

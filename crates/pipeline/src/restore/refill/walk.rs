@@ -15,9 +15,9 @@ use waljet_fault::Fault;
 use super::{Attempt, RefillBlockReason, RefillPolicy};
 use crate::OutboundMessage;
 use crate::journal::page::shape;
-use crate::journal::publisher::RefillStep;
-use crate::journal::room::Room;
 use crate::journal::{Head, Journal, JournalEntry, JournalPage, JournalReader, Originals, PageSource, StreamState};
+use crate::restore::publisher::RefillStep;
+use crate::restore::room::Room;
 
 /// The limits of a batch for the publisher, in messages and in bytes.
 const BATCH: usize = 256;

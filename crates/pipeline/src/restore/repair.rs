@@ -7,9 +7,10 @@ use waljet_event::Timestamp;
 use waljet_fault::{Fault, counted};
 
 use super::refill::{RefillOptions, Refilled};
-use super::{JournalChange, Originals, Refill, RefillBlockReason, RefillPolicy, RefillProgress};
+use super::{Refill, RefillBlockReason, RefillPolicy, RefillProgress};
 use crate::diagnosis::{BrokerComparison, Cause};
 use crate::error::{REFILL, STREAM_WENT_BACK};
+use crate::journal::{JournalChange, Originals};
 use crate::{BrokerView, Checkpoint, DeadLetters, Sink, StreamMark};
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
