@@ -225,7 +225,7 @@ async fn a_lost_interest_stream_gets_its_consumers_before_any_event() -> Result<
         stop(&mut rig).await?;
         match creator {
             "service" => recreate(&rig, |_| {}).await?,
-            _ => drop(broker(&rig).await?.delete_stream(STREAM).await?),
+            _ => _ = broker(&rig).await?.delete_stream(STREAM).await?,
         }
         let waiting = commit(&rig, 1).await?;
         run_cli(&rig, if creator == "init" { &["init"] } else { &["repair", "--yes"] }).await?;

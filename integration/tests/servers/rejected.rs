@@ -73,7 +73,7 @@ async fn play(Rejected { code, state, remedy }: &Rejected) -> Result<()> {
     ensure!(objects(&rig).await? == before && broker(&rig).await?.get_stream(STREAM).await.is_err(), "{output}");
     match remedy {
         Remedy::PrintedSql(start) => {
-            apply(&rig, &[printed(&output, start)?.split(';').next().unwrap_or_default()]).await?
+            apply(&rig, &[printed(&output, start)?.split(';').next().unwrap_or_default()]).await?;
         }
         Remedy::PrintedScript => sql_on(&rig, &script(&mut terminal, &output)?).await?,
         Remedy::Described(text, sql) => {

@@ -106,7 +106,6 @@ impl RecordedConsumer {
     }
 
     /// Returns a function that says whether one of its filters matches a subject.
-    #[must_use]
     pub fn matcher(&self) -> impl Fn(&str) -> bool + use<> {
         let filters = self.filters();
         move |subject| filters.iter().any(|filter| crate::subject::covers(filter, subject))

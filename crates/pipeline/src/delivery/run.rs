@@ -179,9 +179,9 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
             biased;
             // Poll in the order of the data, so that what the source task sends is published in the same poll.
             result = async {
-                tokio::try_join!(biased; source_task.run(items, stop), Box::pin(sink_task.run()))
+                tokio::try_join!(biased; Box::pin(source_task.run(items, stop)), Box::pin(sink_task.run()))
             } => result.map(|((), drained)| drained),
-            gap = checkpoint_writer.run() => Err(gap),
+            gap = Box::pin(checkpoint_writer.run()) => Err(gap),
             never = Box::pin(checkpoint_writer.maintain_journal()) => match never {},
         };
         // The source task ends without an error at a gap, so that the sink task drains first. Report the gap now.
@@ -202,7 +202,7 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
             Ok(_) => Box::pin(checkpoint_writer.save_final()).await,
             Err(fault) if fault.action == Action::Gap => {
                 Box::pin(checkpoint_writer.finish_journal()).await;
-                checkpoint_writer.record_gap(fault).await;
+                Box::pin(checkpoint_writer.record_gap(fault)).await;
             }
             Err(_) => {}
         }

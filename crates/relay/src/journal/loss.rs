@@ -9,7 +9,8 @@ use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
 use waljet_jetstream::StreamOfJournal;
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_pipeline::journal::{self, Head, Journal, JournalReader, JournaledStream};
+use waljet_pipeline::journal::{Head, Journal, JournalReader, JournaledStream};
+use waljet_pipeline::restore;
 use waljet_pipeline::restore::{can_refill, consumed_or_lost};
 use waljet_pipeline::{IdDigest, StreamMark};
 
@@ -68,7 +69,7 @@ pub fn foreign_messages(config: &RelayOptions, after: u64) -> Call<'_, Result<u6
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(0) };
         let Some(head) = usable_head(&journal).await?.filter(|head| !head.is_record_only) else { return Ok(0) };
-        journal::count_foreign(&journal, &head, after).await
+        restore::count_foreign(&journal, &head, after).await
     })
 }
 
@@ -130,5 +131,5 @@ pub(crate) async fn detect_lost_tail(
     let Some(table) = table(config, None).filter(|_| !config.has_own_broker) else { return Ok(None) };
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
-    journal::lost_end(&table, &stream, (Some(recorded_mark), current_mark.event), waljet_job::now()).await
+    restore::lost_end(&table, &stream, (Some(recorded_mark), current_mark.event), waljet_job::now()).await
 }
