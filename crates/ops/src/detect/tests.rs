@@ -84,7 +84,7 @@ fn names_types_constraints_and_rows_decide_about_the_columns() {
 fn the_streams_decide_about_the_subjects() {
     // Each case has the columns, the filters of the existing streams, and the expected settings.
     let cases: [(&str, &[&str], &str); 13] = [
-        ("topic text = a.x | b.y", &["c.>", "a.> b.*"], "subjects=[a.>,b.*] stream=a.> notes=false shared=true?"),
+        ("topic text = a.x | b.y", &["c.>", "a.> b.*"], "subjects=[a.>,b.*] stream=a.> notes=- shared=true?"),
         ("topic text = a.x", &["a.> b.>"], "columns.subject=topic subjects=[a.>]? route.subject=-"),
         ("topic text = a.x | a.y | b.x", &["b.>", "a.>"], "subjects=[a.>]? stream=a.>"),
         ("topic text = kafka; what text = a.x", &["a.>"], "columns.subject=what"),

@@ -114,13 +114,15 @@ const COMPARED: [&str; 6] = [".contains(", ".starts_with(", ".ends_with(", ".fin
 const OF_SERVER: [&str; 5] = ["summary()", ".message", "message()", "detail()", ".detail"];
 
 /// Allowed lines. They compare a text of waljet, or of a program that only writes English.
-const OTHERS: [&str; 3] = [
+const OTHERS: [&str; 4] = [
     // PgBouncer's.
     "self.message.contains(\"unsupported startup parameter\")",
     // The name of the relay.
     "fault.message.ends_with(&format!(\"({})\", options.connect.application_name()))",
     // A server address in a message.
     "fault.message.contains(address)",
+    // A gap that the checkpoint has recorded.
+    "fault.message.strip_prefix(DETECTED_BEFORE)",
 ];
 
 /// No decision depends on a text of the server, because its language is that of `lc_messages`.
