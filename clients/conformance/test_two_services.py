@@ -27,7 +27,8 @@ def follow_block(company: Company, number: int) -> Iterator[str]:
             case ["docker", "compose", "up", *_]:
                 bring_up(company)
             case ["docker", "compose", "exec", container, *command]:
-                yield company.run(container, *command)
+                # The page asks for the status while a consumer has a dead letter.
+                yield company.run(container, *command, code=3 if command == ["waljet", "status"] else 0)
             case ["docker", "compose", "logs", "--follow", "receiver"]:
                 Ledger(company).settle()
                 yield company.receiver.out.read_text()

@@ -55,7 +55,7 @@ impl ConsumerReport {
     pub fn without_position(stream: &str, name: &str, consumer: &RecordedConsumer, obstacle: String) -> Self {
         let action = hint!(
             "{}; then start the service with deliver_policy \"all\", and let it skip the ids that it has processed; \
-             to skip older events instead: {}",
+             to skip older events instead, along with all that other publishers have stored before this repair: {}",
             removal(stream, name),
             command(format!("seek --time TIME --consumer {} --yes", shell_word(name)))
         );

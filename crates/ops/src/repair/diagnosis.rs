@@ -104,8 +104,8 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
             }
             repair.in_the_way = running;
         } else if is_unproven {
-            let why = "the checkpoint does not cover the newest state, as after a crash; starting the relay checks \
-                this, as does --yes";
+            let why = "the checkpoint does not cover the newest state, as after a crash or a restore of the \
+                database; starting the relay checks this, as does --yes";
             repair.unchecked.push(why.into());
         }
         // A database that was restored from a backup has timers again that have fired since that backup.
