@@ -12,9 +12,11 @@ use crate::common::bounds::{LIMIT, memory_kib, size};
 const MOST_MIB: u64 = 64;
 
 /// The most memory that a process has had, in KiB. Its code counts with at most 32 MiB, since the code of an unoptimized
-/// program alone comes close to the limit.
-fn peak_kib(pid: u32) -> Option<u64> {
-    Some(memory_kib(pid, "VmHWM")? - memory_kib(pid, "RssFile")?.saturating_sub(32 << 10))
+/// program alone comes close to the limit. `code_before` is an earlier `RssFile`: the kernel may have reclaimed code
+/// that was resident at the peak.
+fn peak_kib(pid: u32, code_before: Option<u64>) -> Option<u64> {
+    let code = memory_kib(pid, "RssFile").max(code_before)?;
+    Some(memory_kib(pid, "VmHWM")? - code.saturating_sub(32 << 10))
 }
 
 /// Rows of the large transaction.
@@ -40,12 +42,12 @@ async fn a_transaction_of_any_size_runs_in_64_mib() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     let pid = rig.relay()?.pid();
-    let idle = memory_kib(pid, "VmRSS");
+    let (idle, code) = (memory_kib(pid, "VmRSS"), memory_kib(pid, "RssFile"));
     large_transaction(&rig.postgres.url(), rows, FILLER).await?;
     let start = Instant::now();
     rig.settle(LIMIT).await?;
     let took = start.elapsed();
-    let most = peak_kib(pid);
+    let most = peak_kib(pid, code);
     println!(
         "{rows} rows in {took:?}, {:.0} a second; resident memory {idle:?} KiB idle, {most:?} KiB at most",
         f64::from(rows) / took.as_secs_f64()
@@ -94,7 +96,7 @@ mod long {
         let comparison = rig.compare().await?;
         comparison.check()?;
         assert_eq!(comparison.stored, u64::from(rows));
-        if let Some(most) = peak_kib(pid) {
+        if let Some(most) = peak_kib(pid, None) {
             ensure!(most < MOST_MIB << 10, "{most} KiB");
         }
         Ok(())
