@@ -8,7 +8,7 @@ import functools
 import os
 import shutil
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 from rig.pages import block_of
@@ -61,7 +61,10 @@ def test_commits_wait_while_strict_patroni_has_no_standby(mode: str) -> None:
 
         site.note("the only standby is lost")
         patroni.standby.crash()
-        commits = [pool.submit(site.sql, "INSERT INTO unpublished VALUES (1)"), pool.submit(site.publish)]
+        commits: list[Future[object]] = [
+            pool.submit(site.sql, "INSERT INTO unpublished VALUES (1)"),
+            pool.submit(site.publish),
+        ]
         try:
             patroni.wait_for_standby_names("*")
             wait_for("the relay's report", lambda: "synchronous-standby-wildcard" in site.try_waljet("status")[1])
