@@ -144,7 +144,7 @@ fn for_holes(holes: HoleFacts, diagnosis: &Diagnosis, needs_table: bool, flags: 
 /// Returns why the lost events must not be published in the way that is possible now.
 fn refusal(restoration: &Restoration, flags: Flags) -> Option<Fault> {
     let what = match (flags.authority, &restoration.unpositioned[..]) {
-        (Authority::Setting, [first, others @ ..]) => {
+        (Authority::Nobody | Authority::Setting, [first, others @ ..]) => {
             let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
             format!(
                 "the lost events are not published again: durable consumer {first:?}{others} cannot be positioned, and \

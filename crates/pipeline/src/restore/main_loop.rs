@@ -197,8 +197,8 @@ impl<R: Relay> Repair<'_, R> {
 
     /// Plans from the current facts. The inner error says why it is unknown what a refill would do to consumers.
     async fn current_plan(&mut self) -> Result<Result<Plan, Fault>, R::End> {
-        // Nothing else in a plan depends on how the events come back.
-        if !matches!(self.options.flags.authority, Authority::Setting | Authority::Repair) {
+        // This operator has allowed every way in which the events can come back.
+        if self.options.flags.authority == Authority::Operator {
             return Ok(Ok(self.plan(Diagnosis::default())));
         }
         let facts = Box::pin(self.relay.observe()).await?;

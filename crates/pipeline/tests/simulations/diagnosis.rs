@@ -324,7 +324,8 @@ fn lost_events_come_back_only_as_announced_and_never_repeat_a_history_unattended
         let restoration =
             Some(Restoration { keeps_sequences, needs_decision: false, unpositioned, unpositioned_by_tables });
         let plan = plan(&Diagnosis { causes: vec![Cause::StreamWentBack], restoration, ..Diagnosis::default() }, flags);
-        assert_eq!(plan.refusal.is_some(), plan.steps.is_empty() && flags.authority != Authority::Nobody);
+        let needs_no_reason = flags.authority == Authority::Nobody && !keeps_sequences;
+        assert_eq!(plan.refusal.is_some(), plan.steps.is_empty() && !needs_no_reason);
         plan.has(Step::Refill).then_some((plan.may_republish, plan.may_fall_back))
     };
     let (setting, operator) = (flags(Authority::Setting), flags(Authority::Operator));
@@ -335,6 +336,7 @@ fn lost_events_come_back_only_as_announced_and_never_repeat_a_history_unattended
     assert_eq!(planned(operator, false, &["mail"], &["mail"]), Some((true, true)));
     assert!(planned(flags(Authority::Nobody), true, &[], &[]).is_some());
     assert_eq!(planned(flags(Authority::Nobody), false, &[], &[]), None);
+    assert_eq!(planned(flags(Authority::Nobody), true, &["mail"], &["mail"]), None);
     let repair = flags(Authority::Repair);
     assert_eq!(planned(repair, false, &[], &["mail"]), Some((true, false)));
     assert_eq!(planned(repair, false, &["mail"], &["mail"]), Some((true, true)));

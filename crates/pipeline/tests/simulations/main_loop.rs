@@ -82,8 +82,9 @@ async fn a_blocked_refill_is_replaced_only_if_nothing_else_was_announced() {
 
 #[tokio::test]
 async fn an_unattended_relay_publishes_nothing_if_a_consumer_would_repeat_its_history() {
-    for gap in [STREAM_WENT_BACK, SLOT_MOVED] {
+    use Authority::{Nobody, Setting};
+    for (gap, authority) in [(STREAM_WENT_BACK, Nobody), (STREAM_WENT_BACK, Setting), (SLOT_MOVED, Setting)] {
         let script = Script { gaps: [gap].into(), unpositioned: vec!["mail".into()], ..Script::default() };
-        assert_eq!(run(script, Authority::Setting, false).await, (String::new(), Some(REFILL_REFUSED)));
+        assert_eq!(run(script, authority, false).await, (String::new(), Some(REFILL_REFUSED)));
     }
 }
