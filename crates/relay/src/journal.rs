@@ -109,8 +109,9 @@ pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited
             .map_or(0, |mark| mark.last_sequence);
         let mut inherited = InheritedSettings::default();
         // The new stream inherits the lost one's settings, with two exceptions: the built-in server's settings are not
-        // the user's, and a journal that is behind the checkpoint may have outdated ones.
-        if !config.has_own_broker && head.end >= until {
+        // the user's, and a journal that is behind the checkpoint may have outdated ones. But no work queue may
+        // come back as an ordinary stream, to which a repair would publish all consumed events.
+        if !config.has_own_broker && (head.end >= until || waljet_jetstream::removes_consumed(&head.settings)) {
             inherited.settings = head.settings;
         }
         // If the journal has every sequence up to the checkpoint, a note in the new stream's metadata tells readers

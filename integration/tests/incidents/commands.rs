@@ -44,16 +44,20 @@ impl Report {
         self.json["losses"].to_string().contains("cannot tell lost events from consumed events")
     }
 
-    /// Follows such a plan: the repair has to stop before the replay, and continues once the gap is accepted.
-    pub(super) async fn replay_and_accept(site: &Site) -> Result<()> {
+    /// Follows such a plan: the repair has to stop before the replay, and continues once the gap is accepted. Returns
+    /// whether the replay was complete.
+    pub(super) async fn replay_and_accept(&self, site: &Site) -> Result<bool> {
         let stopped = Self::of(site, &["--yes"]).await?;
         ensure!(stopped.code == 4, "the repair has not waited for the replay: {stopped}");
-        let replay = run_cli(&site.rig, &["replay", "--from-lsn", "0/0", "--yes"]).await?;
+        let losses = self.json["losses"].to_string();
+        let printed = &losses[losses.find("replay --from-lsn").context("the plan names no replay")?..];
+        let printed = printed.split_once(" --yes").context("the replay is only a dry run")?.0;
+        let replay = run_cli(&site.rig, &Vec::from_iter(printed.split(' ').chain(["--yes"]))).await?;
         // The result is incomplete if rows were deleted.
         ensure!([0, 3].contains(&replay.code), "{}{}", replay.out, replay.err);
         let accepted = Self::of(site, &["--yes", "--accept-gap"]).await?;
         ensure!(accepted.code == 0, "{accepted}");
-        Ok(())
+        Ok(replay.code == 0)
     }
 
     /// Returns a member of each element of a list, without repeats.

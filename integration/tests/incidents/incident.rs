@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use async_nats::HeaderMap;
-use serde_json::json;
+use serde_json::{Value, json};
 use waljet_integration::{copy, keep_crashed_database, take_database_back, unrelated_wal};
 use waljet_testbed::{Pair, Postgres, PostgresOptions, STREAM, connect};
 
@@ -173,7 +173,13 @@ impl Incident {
             Self::MirrorPromoted => promote_mirror(site).await,
             Self::Hole => {
                 // After a power failure, NATS reports lost messages like this one: as deleted.
+                let stream = site.jetstream().await?.get_stream(STREAM).await?;
+                let lost: Value = serde_json::from_slice(&stream.get_raw_message(25).await?.payload)?;
                 site.api(&format!("STREAM.MSG.DELETE.{STREAM}"), &json!({ "seq": 25 })).await?;
+                // A limit that the guarantees state: in a work queue, that is also what a consumed message looks like.
+                if site.layout.kind == StreamKind::WorkQueue {
+                    site.committed.retain(|number| lost["n"] != *number);
+                }
                 site.restart_nats(|_| Ok(())).await?;
                 site.stream_info().await.map(drop)
             }

@@ -27,16 +27,11 @@ async fn recover(site: &mut Site, incident: Incident) -> Result<()> {
     let outcome = incident.outcome(site);
     ensure!(continues || outcome != Outcome::Unharmed, "the relay has stopped: {plan}");
 
-    let done = if plan.asks_for_replay() {
-        Report::replay_and_accept(site).await?;
-        None
+    let (mut done, mut is_replayed) = (None, false);
+    if plan.asks_for_replay() {
+        is_replayed = plan.replay_and_accept(site).await?;
     } else if plan.has_steps() {
-        Some(Report::of_repair(site, &plan).await?)
-    } else {
-        None
-    };
-    if let Some(done) = &done {
-        done.check_follows(&plan)?;
+        done.insert(Report::of_repair(site, &plan).await?).check_follows(&plan)?;
     }
     let is_success = match &done {
         Some(done) => done.code == 0 && !plan.needs("--accept-gap"),
@@ -52,6 +47,9 @@ async fn recover(site: &mut Site, incident: Incident) -> Result<()> {
     if is_success {
         site.subscriber.drain().await?;
         site.subscriber.check(&site.committed)?;
+    } else if is_replayed {
+        site.subscriber.drain().await?;
+        site.subscriber.check_has_all(&site.committed)?;
     }
     let again = Report::of_dry_run(site).await?;
     ensure!(!again.has_steps(), "there is still something to repair: {again}");

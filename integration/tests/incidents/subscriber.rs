@@ -65,6 +65,13 @@ impl Subscriber {
         Ok(())
     }
 
+    /// Checks that it has received each event at least once.
+    pub(super) fn check_has_all(&self, committed: &[Number]) -> Result<()> {
+        let missing = Vec::from_iter(committed.iter().filter(|number| !self.received.contains(number)));
+        ensure!(missing.is_empty(), "{missing:?} are not among {:?}", self.received);
+        Ok(())
+    }
+
     /// Checks that it has received each event once, and those of each aggregate in order.
     pub(super) fn check(&self, committed: &[Number]) -> Result<()> {
         let by_aggregate = |events: &[Number]| {

@@ -260,6 +260,10 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         options: RefillOptions,
     ) -> Result<Result<bool, RefillBlockReason>, Fault> {
         let or_no_journal = |reason| if head.stream == state.name { reason } else { RefillBlockReason::NoJournal };
+        // Under any name, such a stream must not be left to a catch-up, which would publish its consumed events again.
+        if state.removes_consumed {
+            return Ok(Err(RefillBlockReason::RecordOnly));
+        }
         if head.is_record_only || state.unsuitable.is_some() {
             return Ok(Err(or_no_journal(RefillBlockReason::RecordOnly)));
         }

@@ -99,22 +99,23 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let last_known = StreamMark::latest(checkpoint.stream.as_ref(), dead_letter_mark.as_ref());
         let BrokerComparison { now: current_mark, loss, .. } =
             BrokerComparison::of(broker, last_known.as_ref()).await?;
-        let Some(head) = self.journal.head().await?.filter(|head| head.stream == current_mark.stream) else {
-            return Ok(Err(RefillBlockReason::NoJournal));
-        };
+        let Some(head) = self.journal.head().await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
         let has_loss = loss.is_some()
             || checkpoint.has_gap(Cause::StreamWentBack)
             || lost_end(self.journal, self.stream, (last_known.as_ref(), current_mark.event), now).await?.is_some();
+        let state = self.stream.state().await?;
+        if has_loss && state.removes_consumed {
+            return Err(consumed_or_lost(self.journal, &head, &state.name).await?);
+        }
+        if head.stream != current_mark.stream {
+            return Ok(Err(RefillBlockReason::NoJournal));
+        }
         if !has_loss {
             return Ok(Ok(Republication::default()));
         }
         let last_entry = last_row_entry(self.journal, &head).await?;
         if !covers(&head, last_entry.as_ref(), checkpoint.stream.as_ref(), checkpoint.confirmed.lsn) {
             return Ok(Err(RefillBlockReason::NotCovered(head.end + 1)));
-        }
-        let state = self.stream.state().await?;
-        if state.removes_consumed {
-            return Err(consumed_or_lost(self.journal, &head).await?);
         }
         if policy == RefillPolicy::None {
             return Ok(Err(block_reason));
@@ -377,7 +378,7 @@ pub async fn lost_end(
 /// # Errors
 ///
 /// Any fault of the database.
-pub async fn consumed_or_lost(journal: &dyn Journal, head: &Head) -> Result<Fault, Fault> {
+pub async fn consumed_or_lost(journal: &dyn Journal, head: &Head, stream: &str) -> Result<Fault, Fault> {
     let mut reader = JournalReader::new(journal, None, head.floor..=head.end);
     // The hint suggests a replay from the oldest event that has an outbox row.
     let mut oldest = None;
@@ -385,9 +386,8 @@ pub async fn consumed_or_lost(journal: &dyn Journal, head: &Head) -> Result<Faul
         oldest = entries.into_iter().find(|entry| entry.origin == EntryOrigin::Row);
     }
     let what = format!(
-        "stream {:?} has lost messages, and it also removes consumed ones, so waljet cannot tell lost events from \
-         consumed events",
-        head.stream
+        "stream {stream:?} has lost messages, and it also removes consumed ones, so waljet cannot tell lost events from \
+         consumed events"
     );
     let hint = match oldest {
         Some(oldest) => hint!(

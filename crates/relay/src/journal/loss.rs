@@ -37,8 +37,8 @@ pub enum Restore {
 pub fn how_to_restore(config: &RelayOptions) -> Call<'_, Result<Restore, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(Restore::Refill) };
-        let head = usable_head(&journal).await?.filter(|head| head.stream == config.stream.stream);
-        let Some(head) = head else { return Ok(Restore::Refill) };
+        let Some(head) = usable_head(&journal).await? else { return Ok(Restore::Refill) };
+        let is_renamed = head.stream != config.stream.stream;
         let client = waljet_jetstream::connect(&config.nats).await?;
         let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
         let (removes_consumed, can_refill, after) = match stream.state().await {
@@ -51,16 +51,16 @@ pub fn how_to_restore(config: &RelayOptions) -> Call<'_, Result<Restore, Fault>>
                     tail.await?.sequence,
                 )
             }
-            // The new stream gets the settings of the lost one.
+            // A new stream with the same name gets the settings of the lost one.
             Err(fault) if fault.code == STREAM_MISSING => {
-                (waljet_jetstream::removes_consumed(&head.settings), !head.is_record_only, 0)
+                (!is_renamed && waljet_jetstream::removes_consumed(&head.settings), !head.is_record_only, 0)
             }
             Err(fault) => return Err(fault),
         };
         if removes_consumed {
-            return Ok(Restore::Undecidable(consumed_or_lost(&journal, &head).await?));
+            return Ok(Restore::Undecidable(consumed_or_lost(&journal, &head, &config.stream.stream).await?));
         }
-        Ok(if can_refill { Restore::Refill } else { Restore::Republish { after } })
+        Ok(if can_refill || is_renamed { Restore::Refill } else { Restore::Republish { after } })
     })
 }
 
