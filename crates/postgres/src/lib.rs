@@ -92,7 +92,7 @@ pub use source::replay_lock::{HeldReplayLock, ReplayLock};
 pub use source::replication::ReplicationSource;
 pub use source::replication::state::{InvisibleTransaction, PublicationState, SourceState};
 pub use source::table::{ReplayRows, ReplayTable, TableOptions, TableRows, TableSource};
-pub use source::unread::unread_events;
+pub use source::unread::{lacks_commit, unread_events};
 pub use store::checkpoint::CheckpointTable;
 pub use store::dead_letter::DeadLetterTable;
 pub use store::journal::{JournalTable, SharedConnection};

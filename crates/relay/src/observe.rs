@@ -68,8 +68,11 @@ pub fn observe(config: &RelayOptions, depth: Depth) -> Call<'_, Facts> {
             Box::pin(add_stream(config, depth, &mut facts)).await;
         }
         facts.server = Box::pin(server(config, &facts)).await.map(Some).into();
-        if let Some(tail) = last_event(&facts).filter(|_| config.polls() && depth == Depth::Losses) {
-            facts.lacks_round = lacks_round(config, tail).await.map(Some).into();
+        if let Some(tail) = facts.last_event().filter(|_| depth == Depth::Losses) {
+            facts.lacks_last_event = match config.polls() {
+                true => lacks_round(config, tail).await.map(Some).into(),
+                false => Box::pin(lacks_commit(config, &facts, tail)).await.into(),
+            };
         }
         facts
     })
@@ -117,13 +120,30 @@ async fn server(config: &RelayOptions, facts: &Facts) -> Result<ServerFacts, Fau
         return Ok(ServerFacts { history, wal_end: None, switch_points: None });
     }
     let of_checkpoint = facts.checkpoint.known().map(|stored| stored.confirmed.history);
-    let mut histories = of_checkpoint.into_iter().chain(last_event(facts).map(|tail| tail.history));
+    let mut histories = of_checkpoint.into_iter().chain(facts.last_event().map(|tail| tail.history));
     let has_other_timeline = histories.any(|other| other.system_id == history.system_id && other != history);
     // A role without `REPLICATION` cannot read them, and then learns nothing about other timelines.
     let switch_points =
         if has_other_timeline { waljet_postgres::switch_points(connect, history.timeline).await.ok() } else { None };
     let wal_end = waljet_postgres::primary_wal_end(connect).await.ok().flatten();
     Ok(ServerFacts { history, wal_end, switch_points })
+}
+
+/// Returns whether the slot passes the commit of an event without sending it. `None` unless the slot has yet to send that
+/// commit, and the database may have been restored since the checkpoint.
+async fn lacks_commit(config: &RelayOptions, facts: &Facts, tail: Position) -> Result<Option<bool>, Fault> {
+    let (Some(stored), Some(server)) = (facts.checkpoint.known(), facts.server.known()) else { return Ok(None) };
+    let slot = facts.slot.known().and_then(|slot| slot.confirmed);
+    let is_unsent = slot
+        .zip(server.wal_end)
+        .is_some_and(|(slot, end)| (stored.confirmed.lsn.max(slot)..end).contains(&tail.commit_lsn));
+    let is_from_slot = tail.history == server.history && !tail.is_from_table() && !tail.is_polled();
+    // Another publication may not have sent that commit in the first place.
+    let is_same_publication = stored.publication.as_ref() == facts.publication.known();
+    if !(is_unsent && is_from_slot && is_same_publication && facts.settings.in_database) {
+        return Ok(None);
+    }
+    waljet_postgres::lacks_commit(&config.source, tail.commit_lsn).await
 }
 
 /// Returns whether neither a round of polling nor a checkpoint is recorded after an event.
@@ -134,10 +154,6 @@ async fn lacks_round(config: &RelayOptions, tail: Position) -> Result<bool, Faul
         tail.commit_lsn
     );
     SqlSession::read_only(&config.source.connect).await?.holds("read the rounds", &condition).await
-}
-
-fn last_event(facts: &Facts) -> Option<Position> {
-    Some(facts.stream.known()?.now.event?.position)
 }
 
 /// Scans an existing stream for holes, adds them to the facts, and returns them.

@@ -7,7 +7,7 @@
 use waljet_fault::{Action, Check, Code, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::diagnosis::{Authority, Diagnosis, Flags, Step, Verdict, diagnose, plan};
-use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID, SLOT_INVALIDATED};
+use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID, SLOT_ACTIVE, SLOT_INVALIDATED};
 use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SCHEMA_OLDER, SLOT_MISSING, TABLE_MISSING};
 use waljet_postgres::{CLEAN_UP, SCHEMA_CHECK, SharedConnection, SharedControlConnection, TableName, check_clean_up};
 
@@ -83,6 +83,11 @@ impl Preflight {
         let mut facts = observe(config, Depth::Losses).await;
         if diagnose(&facts).stream.fault().is_some() {
             Box::pin(add_restoration(config, &mut facts)).await;
+        }
+        // A relay that has the slot checks this itself.
+        if let Some(fault) = facts.lacks_last_event.fault().filter(|fault| fault.code != SLOT_ACTIVE) {
+            let what = format!("a restore of the database cannot be ruled out: {}", fault.summary());
+            self.postgres.push(Check::warning("gap", what, hint!("a relay checks this: {}", Remedy::StartRelay)));
         }
         let diagnosis = diagnose(&facts);
         let authority = if config.catches_up { Authority::Setting } else { Authority::Nobody };

@@ -116,11 +116,6 @@ impl Answers {
         let is_found = self.plan.each("found", "code").iter().any(|code| codes.contains(code));
         self.check.code == 3 && names_it(&self.check) && self.status.code == gap && names_it(&self.status) && is_found
     }
-
-    /// Returns whether they leave the verdict to a relay, which alone can decode the slot.
-    fn are_undecided(&self) -> bool {
-        self.check.code == 0 && !self.plan.has_steps() && self.plan.json["unchecked"][0].is_string()
-    }
 }
 
 impl fmt::Display for Answers {
@@ -134,7 +129,7 @@ impl fmt::Display for Answers {
 
 /// Compares the answers of the commands with what a relay then does. Returns whether the relay continues by itself, and
 /// the plan for what is left to repair after it has tried.
-pub(super) async fn verdict(site: &mut Site, may_be_undecided: bool) -> Result<(bool, Report)> {
+pub(super) async fn verdict(site: &mut Site) -> Result<(bool, Report)> {
     let before = Answers::ask(site).await?;
     let stopped_at = run(site).await.with_context(|| before.to_string())?;
     site.stop_relay().await?;
@@ -144,11 +139,9 @@ pub(super) async fn verdict(site: &mut Site, may_be_undecided: bool) -> Result<(
         return Ok((true, Report::of_dry_run(site).await?));
     };
     let after = Answers::ask(site).await?;
-    if !(may_be_undecided && before.are_undecided()) {
-        ensure!(before.name(&[&code]), "the relay has stopped at {code}, but:\n{before}");
-        let [planned, left] = [&before, &after].map(|answers| answers.plan.each("steps", "what"));
-        ensure!(planned == left, "before a start: {}\nafter it: {}", before.plan, after.plan);
-    }
+    ensure!(before.name(&[&code]), "the relay has stopped at {code}, but:\n{before}");
+    let [planned, left] = [&before, &after].map(|answers| answers.plan.each("steps", "what"));
+    ensure!(planned == left, "before a start: {}\nafter it: {}", before.plan, after.plan);
     ensure!(after.name(&[&code, "gap-pending"]), "the relay has stopped at {code}, and then:\n{after}");
     Ok((false, after.plan))
 }

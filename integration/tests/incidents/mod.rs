@@ -23,7 +23,7 @@ async fn cell(incident: Incident, servers: Servers, kind: StreamKind) -> Result<
 
 async fn recover(site: &mut Site, incident: Incident) -> Result<()> {
     Box::pin(incident.happen(site)).await?;
-    let (continues, plan) = Box::pin(verdict(site, incident == Incident::DiskSnapshotRestored)).await?;
+    let (continues, plan) = Box::pin(verdict(site)).await?;
     let outcome = incident.outcome(site);
     ensure!(continues || outcome != Outcome::Unharmed, "the relay has stopped: {plan}");
 

@@ -1,6 +1,6 @@
 //! What the servers show at one moment. A diagnosis uses nothing else.
 
-use waljet_event::{History, Lsn};
+use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
 
 use super::StreamSample;
@@ -78,13 +78,20 @@ pub struct Facts {
     pub holes: Fact<HoleFacts>,
     /// The server. It comes after the stream, so that its WAL reaches every position that was read before.
     pub server: Fact<ServerFacts>,
-    /// With polling: whether the database has no record of the round that published the stream's last event.
-    pub lacks_round: Fact<bool>,
+    /// Whether the database has no record of the stream's last event: the slot passes its commit without sending it or,
+    /// with polling, the round that published it is not recorded.
+    pub lacks_last_event: Fact<bool>,
     /// How the events that the stream has lost would come back.
     pub restoration: Fact<Restoration>,
 }
 
 impl Facts {
+    /// Returns the position of the stream's last event.
+    #[must_use]
+    pub fn last_event(&self) -> Option<Position> {
+        Some(self.stream.known()?.now.event?.position)
+    }
+
     /// Returns what the stream must have, according to the checkpoint and the store of dead letters.
     #[must_use]
     pub fn last_known_stream(&self) -> Option<StreamMark> {

@@ -132,8 +132,8 @@ pub(super) fn lost_dead_letters(stream: &str) -> Fault {
     stream_went_back(format!("the dead letters of stream {stream:?} went back"))
 }
 
-pub(super) fn lost_round(tail: Position) -> Fault {
-    database_went_back(&format!("it has no record of the event at {tail}, which is in the stream"))
+pub(crate) fn lost_commit(tail: Position) -> Fault {
+    database_went_back(&format!("the last event in the stream is at {tail}, and the database no longer has its commit"))
 }
 
 pub(super) fn not_polled() -> Fault {

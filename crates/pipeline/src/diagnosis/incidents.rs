@@ -5,11 +5,11 @@
 //!
 //! | Part | Incident | Rule | Code |
 //! | --- | --- | --- | --- |
-//! | database | moved, or the wrong address | the checkpoint has another system identifier | `other-cluster` |
+//! | database | dump restored to another cluster, wrong address | the checkpoint has another system identifier | `other-cluster` |
 //! | source | interrupted backfill | its mark is in the database | that of the backfill |
 //! | | invalidated slot | PostgreSQL says so | `slot-invalidated` |
 //! | | wrong slot name | there is no slot, and another one has the stream's checkpoint | `slot-missing` |
-//! | | lost slot | there is no slot, although a relay has published | `slot-missing` |
+//! | | lost slot, dump restored in place | there is no slot, although a relay has published | `slot-missing` |
 //! | | lost polling checkpoint | there is none, although the stream has events | `checkpoint-missing` |
 //! | | failover or restore, with polling | the checkpoint has another timeline | `database-changed` |
 //! | | failover or restore, with a slot | the server's WAL lacks the checkpoint's position | `wal-behind` |
@@ -20,16 +20,14 @@
 //! | | recreated or restored stream, promoted mirror | it lacks its last known event | `stream-went-back` |
 //! | | lost dead letters, power cut in a shared stream | their store or the journal says so | `stream-went-back` |
 //! | | another database's stream, failover | the WAL lacks the stream's last event | `stream-not-of-this-database` |
+//! | | restored disk snapshot | the slot passes the stream's last event without sending its commit | `database-changed` |
 //! | | restore, with polling | the round of the stream's last event is not recorded | `database-changed` |
+//! | | hole | it lacks a journaled event, and neither its limits nor a known deletion explain that | `journal-unavailable` |
 //!
-//! Two incidents need more than the facts to be detected:
-//!
-//! - **A restored disk snapshot:** the slot passes the stream's last event without sending its commit. Once the WAL has
-//!   grown past that event, the facts are those of a crash, and the verdict is [`Verdict::Unproven`]. The first relay
-//!   that reads the slot finds out (`delivery/sink_state/lost_commit.rs`), and records `database-changed` for all
-//!   commands.
-//! - **A hole:** the stream lacks a journaled event that neither its limits nor a known deletion explain. That takes a
-//!   scan (`journal/removals.rs`), whose result is [`Facts::holes`]. A hole is no gap, and `plan.rs` decides about it.
+//! A command learns about a disk snapshot by peeking at the slot (`lacks_commit` in `waljet-postgres`). A relay reads
+//! the slot anyway, and so applies that rule to what it receives (`delivery/sink_state/lost_commit.rs`). Finding holes
+//! takes a scan (`journal/removals.rs`), whose result is [`Facts::holes`]. A hole does not stop the relay, and
+//! `plan.rs` decides about it.
 
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::{Action, Fault};
@@ -158,7 +156,7 @@ fn of_source(facts: &Facts) -> Verdict {
     }
     let invalidated = facts.slot.known().and_then(|slot| slot.invalidated.as_ref());
     match (&facts.slot, &facts.checkpoint) {
-        (_, Fact::Absent) if facts.settings.polls => match last_event(facts) {
+        (_, Fact::Absent) if facts.settings.polls => match facts.last_event() {
             Some(last) => Verdict::Gap(with_own_stream(facts, gap::lost_checkpoint(&facts.settings, last), last)),
             None => Verdict::NotSetUp,
         },
@@ -181,7 +179,7 @@ fn of_source(facts: &Facts) -> Verdict {
 fn of_lost_slot(facts: &Facts, invalidated: Option<&Fault>) -> Verdict {
     let (settings, stored) = (&facts.settings, facts.checkpoint.known());
     let has_published = |stored: &&Checkpoint| stored.stream.as_ref().is_some_and(|mark| mark.last_sequence > 0);
-    let since = match (last_event(facts), stored.filter(|stored| settings.catches_up || has_published(stored))) {
+    let since = match (facts.last_event(), stored.filter(|stored| settings.catches_up || has_published(stored))) {
         (Some(last), _) => format!(
             "; the last event in stream {:?} is at {last}, and events that were committed later are in no slot",
             settings.stream
@@ -198,7 +196,7 @@ fn of_lost_slot(facts: &Facts, invalidated: Option<&Fault>) -> Verdict {
         Some(fault) => Fault::new(fault.code, format!("{}{since}", fault.message)),
         None => Fault::acting(SLOT_MISSING, Action::Gap, format!("slot {:?} does not exist{since}", settings.slot)),
     });
-    Verdict::Gap(match (stored, last_event(facts), of_database(facts)) {
+    Verdict::Gap(match (stored, facts.last_event(), of_database(facts)) {
         // The database has moved, and slots do not move with it.
         (Some(stored), _, Verdict::Gap(moved)) => {
             timed(fault, stored).with_advice(moved.advice).asking_for(moved.remedy)
@@ -267,11 +265,11 @@ fn of_stream(facts: &Facts, is_tail_explained: bool) -> Verdict {
     if is_tail_explained && (!is_foreign || facts.checkpoint.known().is_some()) {
         return Verdict::Unproven;
     }
-    let checked = if settings.polls && !is_foreign {
-        if facts.lacks_round.known() == Some(&true) { Err(gap::lost_round(tail)) } else { Ok(()) }
-    } else {
-        server.identity_for(tail.history).map_or(Ok(()), |server| check_tail(&now.stream, tail, &server))
-    };
+    let server = server.identity_for(tail.history).filter(|_| !settings.polls || is_foreign);
+    let mut checked = server.map_or(Ok(()), |server| check_tail(&now.stream, tail, &server));
+    if checked.is_ok() && facts.lacks_last_event.known() == Some(&true) {
+        checked = Err(gap::lost_commit(tail));
+    }
     checked.map_or_else(Verdict::Gap, |()| Verdict::Unproven)
 }
 
@@ -393,10 +391,6 @@ impl StreamMark {
         };
         Err(stream_went_back(format!("stream {:?} {what}", now.stream)))
     }
-}
-
-fn last_event(facts: &Facts) -> Option<Position> {
-    Some(facts.stream.known()?.now.event?.position)
 }
 
 fn timed(mut fault: Fault, stored: &Checkpoint) -> Fault {

@@ -129,7 +129,7 @@ impl Case {
                 Server::OtherCluster => server(History { system_id: 2, ..FIRST }, 3000, None),
                 Server::Hidden => hidden(),
             },
-            lacks_round: Fact::Known(self.stream == Stream::BeyondWal),
+            lacks_last_event: Fact::Known(self.stream == Stream::BeyondWal),
             ..Facts::default()
         }
     }
@@ -198,7 +198,7 @@ impl Case {
             _ => stream == Stream::BeyondWal,
         };
         let is_ahead = is_judged && (is_foreign || slot != Slot::Polls && is_beyond);
-        let lacks_round = is_judged && !is_foreign && slot == Slot::Polls && stream == Stream::BeyondWal;
+        let lacks_commit = is_judged && !is_ahead && stream == Stream::BeyondWal;
         vec![
             ("unknown", is_hidden || is_new && server == Server::Hidden),
             ("stream missing", stream == Stream::Missing && self.counts_messages()),
@@ -206,8 +206,8 @@ impl Case {
             ("stream-went-back", is_lost),
             ("intact", is_present && !is_lost && is_known),
             ("stream-not-of-this-database", is_ahead),
-            ("database-changed", lacks_round),
-            ("unproven", is_new && server != Server::Hidden && !is_ahead && !lacks_round),
+            ("database-changed", lacks_commit),
+            ("unproven", is_new && server != Server::Hidden && !is_ahead && !lacks_commit),
         ]
     }
 }

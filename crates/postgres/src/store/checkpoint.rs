@@ -33,6 +33,10 @@ use crate::store::locked::hint_at_lock;
 /// The table, which `migrations/0003` creates.
 pub(crate) const CHECKPOINT_TABLE: &str = "waljet.checkpoint";
 
+/// The condition that no other relay publishes to the stream of the checkpoint `own`.
+pub(crate) const IS_ONLY_RELAY: &str =
+    "NOT EXISTS (SELECT FROM waljet.checkpoint WHERE slot <> own.slot AND stream = own.stream)";
+
 /// An upper bound for the WAL that storing a checkpoint writes (measured: 280 bytes). The slot may be this far ahead of
 /// the checkpoint without a gap, because no event and its commit fit into the remainder.
 const MAX_CHECKPOINT_WAL_BYTES: u64 = 384;
@@ -266,7 +270,7 @@ impl Checkpoints for CheckpointTable {
     async fn last_start(&self) -> Option<Timestamp> {
         let sql = format!(
             "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint AS at FROM {CHECKPOINT_TABLE} own \
-             WHERE slot = {} AND NOT EXISTS (SELECT FROM {CHECKPOINT_TABLE} WHERE slot <> own.slot AND stream = own.stream)",
+             WHERE slot = {} AND {IS_ONLY_RELAY}",
             quote_literal(&self.slot)
         );
         // After a failure, the source reconnects, and asks again.

@@ -14,9 +14,11 @@ use waljet_fault::Fault;
 
 use super::{RECHECK_INTERVAL, SinkState};
 use crate::delivery::window::WindowEntry;
-use crate::{Checkpoint, Opened, database_went_back};
+use crate::diagnosis::gap::lost_commit;
+use crate::{Checkpoint, Opened};
 
-/// How many transactions with dropped events are remembered. With more, the check is abandoned.
+/// How many transactions with dropped events are remembered before the tail is known. If it is among later ones,
+/// it counts as lost, and the relay stops.
 const MAX_DROPPED: usize = 1 << 17;
 
 /// A commit takes its time before it takes its place in the WAL, so the two orders differ by up to this many
@@ -51,9 +53,8 @@ impl CommitCheck {
     }
 
     pub(super) fn note_dropped(&mut self, commit_lsn: Lsn) {
-        if self.dropped.len() == MAX_DROPPED {
-            *self = Self::default();
-        } else if self.from.is_some() && self.dropped.last() != Some(&commit_lsn) {
+        let matters = self.expected.map_or(self.dropped.len() < MAX_DROPPED, |(tail, _)| tail.commit_lsn == commit_lsn);
+        if self.from.is_some() && matters && self.dropped.last() != Some(&commit_lsn) {
             self.dropped.push(commit_lsn);
         }
     }
@@ -105,7 +106,7 @@ impl SinkState {
             let cannot_wait = self.takeover.tail_checked || self.is_window_full();
             let newest = self.window.newest().map(|entry| entry.commit_time.0.saturating_sub(COMMIT_TIME_TOLERANCE));
             let is_newer = time.is_some_and(|time| newest > Some(time.0));
-            return if cannot_wait && is_newer { Err(lost(tail)) } else { Ok(()) };
+            return if cannot_wait && is_newer { Err(lost_commit(tail)) } else { Ok(()) };
         }
         // A new transaction can have the same LSN, but not the same time.
         let is_tail = |entry: &WindowEntry| {
@@ -113,7 +114,7 @@ impl SinkState {
         };
         let dropped = std::mem::take(&mut self.takeover.commits).dropped;
         let mut entries = (self.window.front()..self.window.end()).filter_map(|number| self.window.get(number));
-        if dropped.contains(&tail.commit_lsn) || entries.any(is_tail) { Ok(()) } else { Err(lost(tail)) }
+        if dropped.contains(&tail.commit_lsn) || entries.any(is_tail) { Ok(()) } else { Err(lost_commit(tail)) }
     }
 
     /// Returns the tail with its commit time, if the slot must send it. A tail from another timeline, or past the end
@@ -130,8 +131,4 @@ impl SinkState {
         let is_known = self.stream.as_ref().is_some_and(|seen| seen.includes(&opened.created, tail));
         (is_sent_by_slot && !is_known && time < Some(started?)).then_some((position, time))
     }
-}
-
-fn lost(tail: Position) -> Fault {
-    database_went_back(&format!("the last event in the stream is at {tail}, and the database no longer has its commit"))
 }
