@@ -8,6 +8,7 @@
 //! message lost from the middle of the stream. "Given-up" events are those of a gap that an operator has accepted.
 
 mod outbox;
+mod stalled;
 mod verdict;
 
 use std::time::Duration;
@@ -314,11 +315,14 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
             blocking_session(&config.relay),
             read_facts
         );
-        let FromServers { answer, no_relay_problem, faults } = servers;
+        let FromServers { answer, mut no_relay_problem, faults } = servers;
 
         let mut problems = Vec::from_iter(diagnose(&facts).into_gap().map(gap_problem));
         problems.extend(holes.as_ref().map(overview::of_holes));
         let has_gap = !problems.is_empty();
+        if no_relay_problem.is_none() && !has_gap && faults.is_empty() {
+            no_relay_problem = Box::pin(stalled::problem(&config.relay, &facts)).await;
+        }
         let ready = (blocker.is_some() || no_relay_problem.is_some()).then_some(false);
         // A relay would only stop at the gap again, so do not advise starting it yet.
         let first = blocker.or(no_relay_problem.filter(|_| !has_gap));

@@ -20,6 +20,7 @@ mod boundary;
 mod broker;
 pub mod catch_up;
 pub mod checkpoint;
+pub mod commit_point;
 pub mod dead_letters;
 pub mod drive;
 pub mod durables;

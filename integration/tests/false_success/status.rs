@@ -1,9 +1,10 @@
 //! `waljet status` and the log report what is wrong, and nothing else.
 
 use anyhow::{Context, Result, ensure};
+use async_nats::jetstream::stream::DiscardPolicy;
 use serde_json::Value;
 use waljet_integration::{
-    LIMIT, insert, newest, not_ready_for, rig, run_cli, run_cli_with, sql_on, stored, until_true,
+    LIMIT, edit_stream, insert, newest, not_ready_for, rig, run_cli, run_cli_with, sql_on, stored, until_true,
 };
 use waljet_testbed::{Rig, connect, wait_for};
 
@@ -89,6 +90,30 @@ async fn status_succeeds_only_while_events_reach_the_stream() -> Result<()> {
     insert(&rig, 1..=1).await?;
     not_ready_for(&rig, "sink: ").await?;
     until_exit(&rig, &[], 3, "without NATS").await
+}
+
+async fn status_from_another_machine_fails_while_the_stream_is_full(source: &str) -> Result<()> {
+    let (mut rig, elsewhere) = (newest().await?, [("WALJET_ADMIN__LISTEN", "off")]);
+    rig.set("postgres.source", source)?;
+    rig.up().await?;
+    edit_stream(&rig.nats.url(), |stream| (stream.max_messages, stream.discard) = (1, DiscardPolicy::New)).await?;
+    insert(&rig, 1..=1).await?;
+    insert(&rig, 2..=2).await?;
+    not_ready_for(&rig, "stream-full").await?;
+    until_exit(&rig, &elsewhere, 3, "a full stream").await?;
+    edit_stream(&rig.nats.url(), |stream| stream.max_messages = -1).await?;
+    stored(&rig, 2).await?;
+    until_exit(&rig, &elsewhere, 0, "a raised limit").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stuck_relay_that_keeps_its_slot_is_not_publishing() -> Result<()> {
+    status_from_another_machine_fails_while_the_stream_is_full("wal").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stuck_relay_that_keeps_its_lease_is_not_publishing() -> Result<()> {
+    status_from_another_machine_fails_while_the_stream_is_full("poll").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,7 +26,7 @@ use waljet_pipeline::{IdDigest, ReplaySelection, Survey};
 use waljet_postgres::JournalTable;
 
 use super::ReplayRequest;
-use super::relay::CommitPoint;
+use crate::commit_point::CommitPoint;
 use crate::dead_letters::RelayDeadLetters;
 use crate::error::REPLAY;
 use crate::journal::{OriginalMessages, table, usable_head};

@@ -13,9 +13,9 @@ use waljet_pipeline::{IdDigest, OutboundMessage, PublishedEvents};
 use waljet_stream::reader::Detail;
 
 use super::journal::JournalSnapshot;
-use super::relay::CommitPoint;
 use super::{Found, From, ReplayRequest, removed};
 use crate::RelayOptions;
+use crate::commit_point::CommitPoint;
 use crate::journal::kept_events;
 
 /// An event of the range, which may not have been published.

@@ -1,26 +1,20 @@
 //! Coordinates a replay (which publishes copies of old events) with the running relay: finds the relay's settings,
-//! waits for its progress, and ensures that copies cannot disturb the order of its events.
+//! and ensures that copies cannot disturb the order of its events.
 //!
-//! Settings and progress are read from the relay's checkpoint, its saved position. In the publisher mode `chain`, each
+//! The settings are read from the relay's checkpoint, its saved position. In the publisher mode `chain`, each
 //! message names the stream sequence that it expects, so the relay has to be the only publisher of its stream. A replay
 //! therefore takes a `Request` lock, and waits until the relay has left that mode and taken the `Consent` lock.
 
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
-use waljet_event::Lsn;
 use waljet_fault::{Fault, shell_option};
 use waljet_jetstream::ModeChoice;
 use waljet_job::halt;
 use waljet_pipeline::poll::POLLED;
-use waljet_pipeline::{Checkpoint, Checkpoints};
 use waljet_postgres::installation::Relays;
-use waljet_postgres::{
-    HeldReplayLock, PolledDatabase, PolledTable, ReplayLock, SharedControlConnection, SqlSession, provoke_checkpoint,
-    publication_of,
-};
+use waljet_postgres::{HeldReplayLock, PolledTable, ReplayLock, publication_of};
 
-use crate::checkpoint::RelayCheckpointStore;
 use crate::error::REPLAY;
 use crate::source::is_read;
 use crate::{CheckpointStore, RelayOptions};
@@ -29,7 +23,7 @@ use crate::{CheckpointStore, RelayOptions};
 const DEFAULT_SLOT: &str = "waljet";
 /// How long PostgreSQL may take to notice that a relay has ended.
 const SLOT_RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a running relay may take to change its mode, or to store what is committed.
+/// How long a running relay may take to change its mode.
 const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to poll while waiting for the relay.
 const RELAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -73,48 +67,6 @@ pub(super) async fn find(given: &RelayOptions, has_lsns: bool) -> Result<RelayOp
         _ => {}
     }
     Ok(relay)
-}
-
-/// A point in commit order: separates what is committed now from what is committed later.
-pub(super) enum CommitPoint {
-    /// A PostgreSQL snapshot as text, for a relay that polls.
-    Snapshot(String),
-    /// For a relay that reads the WAL.
-    Position(Lsn),
-}
-
-impl CommitPoint {
-    pub(super) async fn now(relay: &RelayOptions) -> Result<Self, Fault> {
-        if !relay.polls() {
-            return provoke_checkpoint(&relay.source).await.map(Self::Position);
-        }
-        let session = SqlSession::connect(&relay.source.connect).await?;
-        let snapshot = session.first_column("note what is committed now", "SELECT pg_current_snapshot()").await?;
-        Ok(Self::Snapshot(snapshot.concat()))
-    }
-
-    /// Waits briefly for a running relay to store everything committed before this point. Returns the checkpoint, and
-    /// whether the checkpoint has passed this point.
-    pub(super) async fn wait(&self, relay: &RelayOptions) -> Result<(Option<Checkpoint>, bool), Fault> {
-        let deadline = Instant::now() + if is_read(relay).await? { RELAY_WAIT_TIMEOUT } else { Duration::ZERO };
-        let store = RelayCheckpointStore::new(relay, SharedControlConnection::default());
-        let tables = PolledDatabase::new(relay.source.clone());
-        loop {
-            let stored = store.load().await?;
-            // A checkpoint that records a gap (a possible loss of events) does not prove that anything is stored.
-            let has_passed = match (self, stored.as_ref().filter(|stored| stored.gap.is_none())) {
-                (Self::Position(position), Some(stored)) => stored.confirmed.lsn >= *position,
-                (Self::Snapshot(now), Some(Checkpoint { visible: Some(visible), .. })) => {
-                    !tables.has_rows_between(&visible.snapshot, now).await?
-                }
-                _ => false,
-            };
-            if has_passed || Instant::now() >= deadline {
-                return Ok((stored, has_passed));
-            }
-            sleep(RELAY_POLL_INTERVAL).await;
-        }
-    }
 }
 
 /// Returns whether a relay with these options preserves order only while it is the stream's sole publisher.
