@@ -98,3 +98,22 @@ spec:
         # For the temporary files of waljet verify.
         - name: tmp
           emptyDir: {}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: waljet-deliver
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: waljet-deliver
+  policyTypes: [Ingress]
+  # /status and /metrics need no token. Write the namespace of your Prometheus here. The kubelet's probes always pass.
+  # If your service uses the /targets routes, add its pods.
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: monitoring
+      ports:
+        - port: admin

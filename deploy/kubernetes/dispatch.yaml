@@ -95,3 +95,21 @@ spec:
         # For the temporary files of waljet verify.
         - name: tmp
           emptyDir: {}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: waljet-dispatch
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: waljet-dispatch
+  policyTypes: [Ingress]
+  # /status and /metrics need no token. Write the namespace of your Prometheus here. The kubelet's probes always pass.
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: monitoring
+      ports:
+        - port: admin

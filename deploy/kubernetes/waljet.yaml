@@ -18,7 +18,7 @@ data:
     password_file = "/run/secrets/waljet/postgres-password"
 
     [nats]
-    url = "nats://nats.example:4222"
+    url = "tls://nats.example:4222"
     credentials = "/run/secrets/waljet/nats.creds"
 ---
 apiVersion: apps/v1
@@ -132,8 +132,13 @@ spec:
     matchLabels:
       app.kubernetes.io/name: waljet
   policyTypes: [Ingress, Egress]
+  # /status and /metrics need no token. Write the namespace of your Prometheus here. The kubelet's probes always pass.
   ingress:
-    - ports:
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: monitoring
+      ports:
         - port: admin
   egress:
     # DNS, PostgreSQL, NATS.

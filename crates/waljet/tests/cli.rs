@@ -303,11 +303,25 @@ fn each_unit_of_systemd_accepts_the_configuration_of_the_manual_and_has_its_role
 }
 
 #[test]
-fn the_configuration_for_kubernetes_is_valid() {
+fn kubernetes_admits_only_monitoring_to_each_admin_port() {
+    for name in ["waljet", "dispatch", "deliver"] {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../deploy/kubernetes/{name}.yaml"));
+        let manifests = std::fs::read_to_string(path).unwrap();
+        let (_, rules) = manifests.split_once("kind: NetworkPolicy").unwrap().1.split_once("  ingress:\n").unwrap();
+        let rules = rules.split("  egress:").next().unwrap();
+        // A rule without `from` admits everybody.
+        assert_eq!(Vec::from_iter(rules.lines().filter(|line| line.starts_with("    - "))), ["    - from:"], "{name}");
+        assert!(rules.contains("kubernetes.io/metadata.name: monitoring"), "{name}");
+    }
+}
+
+#[test]
+fn the_configuration_for_kubernetes_is_valid_and_requires_tls() {
     let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes/waljet.yaml");
     let manifests = std::fs::read_to_string(manifests).unwrap();
     let (_, after) = manifests.split_once("  waljet.toml: |\n").unwrap();
     let (lines, _) = after.split_once("\n---\n").unwrap();
+    assert!(lines.contains("sslmode=verify-full") && lines.contains("url = \"tls://"), "{lines}");
     let directory = empty_directory("kubernetes");
     for secret in ["postgres-password", "nats.creds"] {
         std::fs::write(directory.join(secret), "x").unwrap();
