@@ -235,7 +235,7 @@ pub(crate) fn serial_mode_hint(relay: &RelayOptions, running: &RunningRelay) -> 
     (has_fallen_back && !relay.has_own_broker).then(|| {
         Hint::from(format!(
             "the relay sends one message at a time, because another publisher or a replay has written to stream \
-             {stream:?}; if that is too slow, set allow_batched on the stream (nats-server 2.14 or later), or set \
+             {stream:?}, or because it has the republish setting; if that is too slow, set allow_batched on the stream (nats-server 2.14 or later), or set \
              publisher.mode = \"lanes\", which keeps only the order of each aggregate"
         ))
     })

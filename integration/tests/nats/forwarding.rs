@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, ensure};
 use async_nats::HeaderMap;
-use async_nats::jetstream::stream::Config;
-use waljet_integration::{LIMIT, broker, edit_stream, messages, newest, oldest, sql_on};
-use waljet_testbed::Rig;
+use async_nats::jetstream::stream::{Config, Republish};
+use waljet_integration::{LIMIT, broker, edit_stream, insert, messages, messages_in, newest, oldest, sql_on, status};
+use waljet_testbed::{Rig, wait_for};
 
 const EXPECTED: &str = "Nats-Expected-Last-Sequence";
 
@@ -63,4 +63,32 @@ async fn messages_have_only_the_documented_instructions_and_can_be_forwarded_wit
     edit_stream(&new.nats.url(), |config| config.subjects.push("other".into())).await?;
     forwards(&mut new, "fast", &[]).await?;
     forwards(&mut new, "atomic", &atomic[..3]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_stores_what_the_relays_stream_republishes_gets_every_event_in_order() -> Result<()> {
+    for (batches, before, after) in [(true, "fast", "fast"), (false, "chain", "serial")] {
+        let mut rig = newest().await?;
+        rig.init().await?;
+        edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = batches).await?;
+        let copies = Config { name: "copies".into(), subjects: vec!["live.>".into()], ..Config::default() };
+        broker(&rig).await?.create_stream(copies).await?;
+        rig.start_relay()?;
+        insert(&rig, 1..=3).await?;
+        rig.settle(LIMIT).await?;
+        ensure!(status(&rig).await?["sink"]["mode"] == before);
+
+        let live = Republish { source: "outbox.>".into(), destination: "live.>".into(), headers_only: false };
+        edit_stream(&rig.nats.url(), |config| config.republish = Some(live)).await?;
+        let has_noticed = async || anyhow::Ok(rig.log().contains("now republishes"));
+        wait_for("the relay to notice", LIMIT, has_noticed).await.with_context(|| rig.log())?;
+        insert(&rig, 4..=50).await?;
+        rig.settle(LIMIT).await?;
+        let has_all = async || anyhow::Ok(messages_in(&rig, "copies").await?.len() == 47);
+        wait_for("the copies", LIMIT, has_all).await.with_context(|| rig.log())?;
+        let bodies = |all: Vec<async_nats::Message>| Vec::from_iter(all.into_iter().map(|message| message.payload));
+        ensure!(bodies(messages_in(&rig, "copies").await?) == bodies(messages(&rig).await?.split_off(3)));
+        ensure!(status(&rig).await?["sink"]["mode"] == after);
+    }
+    Ok(())
 }

@@ -74,6 +74,9 @@ pub(crate) struct StreamTraits {
     pub(crate) expects_other_publishers: bool,
     /// Whether it accepts batches.
     pub(crate) batches: bool,
+    /// Whether it republishes its messages. A stream that stores such a copy would obey its fencing header, and reject
+    /// it.
+    pub(crate) republishes: bool,
 }
 
 impl ModeChooser {
@@ -119,7 +122,11 @@ impl ModeChooser {
                 if self.fallen_back { PublisherMode::Serial } else { PublisherMode::Chain }
             }
         };
-        if mode == PublisherMode::Lanes && self.keeps_total_order { PublisherMode::Serial } else { mode }
+        match mode {
+            PublisherMode::Lanes if self.keeps_total_order => PublisherMode::Serial,
+            PublisherMode::Chain if stream.republishes => PublisherMode::Serial,
+            mode => mode,
+        }
     }
 
     /// Notes whether the stream accepts batches. Failures from before they were enabled say nothing about them.
@@ -206,6 +213,7 @@ impl ModeChooser {
         let can_return_to_chain = current_mode == PublisherMode::Serial
             && self.fallen_back
             && !self.stream.expects_other_publishers
+            && !self.stream.republishes
             && self.is_sole_publisher(now);
         can_return_to_chain.then_some(PublisherMode::Chain)
     }
@@ -235,8 +243,8 @@ impl ModeChooser {
 mod tests {
     use super::*;
 
-    const OWN: StreamTraits = StreamTraits { expects_other_publishers: false, batches: false };
-    const SHARED: StreamTraits = StreamTraits { expects_other_publishers: true, batches: false };
+    const OWN: StreamTraits = StreamTraits { expects_other_publishers: false, batches: false, republishes: false };
+    const SHARED: StreamTraits = StreamTraits { expects_other_publishers: true, ..OWN };
 
     #[test]
     fn three_refused_generations_lead_to_serial_and_later_acks_back_to_chain() {
@@ -335,7 +343,10 @@ mod tests {
         for expects_other_publishers in [false, true] {
             let mut modes = ModeChooser::new(ModeChoice::Auto);
             modes.note_other_publisher(now);
-            assert_eq!(modes.next(StreamTraits { expects_other_publishers, batches: true }, now), PublisherMode::Fast);
+            assert_eq!(
+                modes.next(StreamTraits { expects_other_publishers, batches: true, ..OWN }, now),
+                PublisherMode::Fast
+            );
         }
     }
 

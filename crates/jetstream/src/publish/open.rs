@@ -333,7 +333,8 @@ impl JetStreamSink {
     fn choose_mode(&mut self, info: &StreamInfo, expects_other_publishers: bool) -> Result<PublisherMode, Fault> {
         let version = self.watch.borrow().server_version.clone().unwrap_or_default();
         let unsupported = fast::unsupported(&version, info, &self.stream.stream);
-        let traits = StreamTraits { expects_other_publishers, batches: unsupported.is_none() };
+        let republishes = info.config.republish.is_some();
+        let traits = StreamTraits { expects_other_publishers, batches: unsupported.is_none(), republishes };
         let rejection = match self.publisher.mode {
             ModeChoice::Fast => unsupported.map(|why| (error::STREAM_NO_BATCHES, "fast", why)),
             ModeChoice::Atomic => {
@@ -370,6 +371,7 @@ pub async fn works_with_other_publishers(
             let info = api.state(stream).await?;
             fast::unsupported(&client.server_info().version, &info, stream).is_none()
                 || sharing::of(&info, subject_space).has_foreign_subjects
+                || info.config.republish.is_some()
         }
     };
     Ok(keeps_order)

@@ -53,9 +53,10 @@ impl JetStreamSink {
         }
         self.is_declared = info.note().is_none();
         // If the server writes delete markers, they take sequences between the relay's messages. Fencing (the expected
-        // last sequence in each batch) would then fail, so turn it off.
+        // last sequence in each batch) would then fail, so turn it off. A republished message would carry the header into
+        // another stream, which would reject it.
         self.markers = info.config.subject_delete_marker_ttl > 0;
-        if self.markers {
+        if self.markers || info.config.republish.is_some() {
             generation.batches.iter_mut().for_each(FastBatches::disable_fencing);
             generation.units.iter_mut().for_each(AtomicUnits::disable_fencing);
         }
@@ -94,6 +95,10 @@ impl JetStreamSink {
                 if let Some((why, _)) = unsupported.filter(|_| self.modes.has_lost_batches(generation.mode)) {
                     let fault = Fault::new(error::MODE_CHANGE, format!("leaving fast mode: {why}"));
                     generation.ending.get_or_insert(GenerationEnd::known(None, fault));
+                }
+                if fenced && info.config.republish.is_some() {
+                    let what = "omitting Nats-Expected-Last-Sequence: the stream now republishes its messages";
+                    generation.ending.get_or_insert(GenerationEnd::known(None, Fault::new(error::MODE_CHANGE, what)));
                 }
                 // Update the snapshot without waking its readers.
                 self.watch.send_if_modified(|watch| {

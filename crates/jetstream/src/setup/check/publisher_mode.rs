@@ -24,7 +24,17 @@ pub(super) fn check(server: &str, info: &StreamInfo, options: &StreamOptions, pu
         info.config.subjects.iter().map(String::as_str).filter(|filter| !space.covers(filter)).collect();
     let other_subjects = (!others.is_empty()).then(|| format!("stream {stream:?} also stores {}", others.join(", ")));
     let no_batches = fast::unsupported(server, info, stream);
-    match if options.atomic { ModeChoice::Atomic } else { publisher.mode } {
+    let choice = if options.atomic { ModeChoice::Atomic } else { publisher.mode };
+    let is_exclusive = other_subjects.is_none() && !publisher.shared;
+    let would_chain = choice == ModeChoice::Chain || choice == ModeChoice::Auto && no_batches.is_some() && is_exclusive;
+    if would_chain && info.config.republish.is_some() {
+        let what = format!(
+            "serial, one event at a time: stream {stream:?} republishes its messages, so they must not have the header \
+             that chain needs"
+        );
+        return Check::warning(NAME, what, no_batches.map_or_else(|| SET_AUTO.to_owned(), |(_, hint)| hint));
+    }
+    match choice {
         ModeChoice::Auto => auto(no_batches, other_subjects, publisher),
         ModeChoice::Atomic => match (atomic::unsupported(server, info, stream), other_subjects) {
             (Some(reason), _) => unsupported(STREAM_NOT_ATOMIC, "atomic", reason),
