@@ -1,6 +1,6 @@
 //! Reads a project's dotenv files, `.env` and `.env.local`, without changing the environment of the process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
@@ -12,9 +12,17 @@ use waljet_job::halt;
 /// A later file has priority, as in Next.js and Vite.
 pub(super) const ENV_FILES: [&str; 2] = [".env", ".env.local"];
 
-/// The variables that the files assign, each with the file of its last assignment and its value.
+/// Stands in for a variable that is not set, to find the values that refer to one. It is a private-use character.
+const UNSET: char = '\u{f8f0}';
+
+/// The variables that the files assign.
 #[derive(Default)]
-pub(super) struct EnvFile(BTreeMap<String, (&'static str, String)>);
+pub(super) struct EnvFile {
+    /// Each variable with the file of its last assignment, and its value.
+    variables: BTreeMap<String, (&'static str, String)>,
+    /// The variables whose values refer to one that is not set.
+    incomplete: BTreeSet<String>,
+}
 
 impl EnvFile {
     /// Reads the files in the current directory. Each may be missing, or be a directory (a Python virtual environment).
@@ -31,6 +39,15 @@ impl EnvFile {
     }
 
     fn parse(files: &[(&'static str, String)]) -> Result<Self, Fault> {
+        let variables = Self::expand(files)?;
+        // The library expands an unset variable to nothing. So expand again, after giving each variable a mark.
+        let marks = files.iter().flat_map(|(_, text)| references(text)).map(|name| format!("{name}={UNSET}\n"));
+        let marked = Self::expand(&[&[("", marks.collect())], files].concat()).unwrap_or_default();
+        let incomplete = marked.into_iter().filter(|(_, (_, value))| value.contains(UNSET)).map(|(name, _)| name);
+        Ok(Self { variables, incomplete: incomplete.collect() })
+    }
+
+    fn expand(files: &[(&'static str, String)]) -> Result<BTreeMap<String, (&'static str, String)>, Fault> {
         let mut variables = BTreeMap::new();
         let mut visible = EnvMap::new();
         for (index, (file, text)) in files.iter().enumerate() {
@@ -48,22 +65,46 @@ impl EnvFile {
                 *value = resolved;
             }
         }
-        Ok(Self(variables))
+        Ok(variables)
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
+        self.variables.keys().map(String::as_str)
     }
 
     /// Returns the file that contains the last assignment of a variable.
     pub(super) fn file_of(&self, name: &str) -> &'static str {
-        self.0.get(name).map_or(ENV_FILES[0], |(file, _)| *file)
+        self.variables.get(name).map_or(ENV_FILES[0], |(file, _)| *file)
     }
 
     /// Returns the value of a variable, unless it is blank.
     pub(super) fn get(&self, name: &str) -> Option<String> {
-        self.0.get(name).map(|(_, value)| value.clone()).filter(|value| !value.trim().is_empty())
+        self.variables.get(name).map(|(_, value)| value.clone()).filter(|value| !value.trim().is_empty())
     }
+
+    /// Fails if the value of a variable refers to one that is not set. A URL with such a hole can name another server or
+    /// database. The error omits the reference, because it may be a part of a password.
+    pub(super) fn ensure_complete(&self, name: &str) -> Result<(), Fault> {
+        if !self.incomplete.contains(name) {
+            return Ok(());
+        }
+        let what = format!("{name} in file {:?} refers to a variable that is not set", self.file_of(name));
+        Err(halt(CONFIG_FILE, what).hint(
+            "set that variable, or write ${NAME:-} if it may be empty; if the $ belongs to a password, put the value in \
+             single quotes",
+        ))
+    }
+}
+
+/// Returns the names after each `$` that has no default value.
+fn references(text: &str) -> impl Iterator<Item = &str> {
+    text.split('$').skip(1).filter_map(|rest| {
+        let inner = rest.strip_prefix('{').unwrap_or(rest);
+        let end = inner.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(inner.len());
+        let (name, after) = inner.split_at(end);
+        let is_name = name.starts_with(|c: char| !c.is_ascii_digit());
+        (is_name && (!rest.starts_with('{') || after.starts_with('}'))).then_some(name)
+    })
 }
 
 /// Describes an error without the library's own message, which quotes the line or the value, and so perhaps a password.
@@ -101,6 +142,23 @@ mod tests {
             ("_URL= # later", None),
         ] {
             assert_eq!(read(text, "").unwrap().get("_URL").as_deref(), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_value_that_refers_to_an_unset_variable_is_rejected_without_showing_it() {
+        for (env, local, is_complete) in [
+            ("_URL=a://b:pa$hunter2@c", "", false),
+            ("_B=${hunter2}", "_URL=a://b/$_B", false),
+            ("_URL=a://b/$_B\n_B=late", "", false),
+            ("_B=b\n_OTHER=$hunter2", "_URL=$_B/${_C:-}/$PATH", true),
+            ("_URL='pa$hunter2'", "", true),
+            ("_URL=pa\\$hunter2", "", true),
+            ("_URL=$hunter2", "_URL=own", true),
+        ] {
+            let error = read(env, local).unwrap().ensure_complete("_URL").err().map(|fault| fault.summary());
+            assert_eq!(error.is_none(), is_complete, "{env:?} {local:?}");
+            assert!(!error.unwrap_or_default().contains("hunter2"));
         }
     }
 

@@ -70,7 +70,7 @@ impl Project {
             }
             (None, None) if has_database => None,
             (None, None) => {
-                project.read_variable(DATABASE_URL, &file).map(|url| project.translate(&url, given)).transpose()?
+                project.read_variable(DATABASE_URL, &file)?.map(|url| project.translate(&url, given)).transpose()?
             }
         };
         // Nothing else names a database, so the URL has come from a dotenv file.
@@ -85,15 +85,19 @@ impl Project {
             return Err(halt(CONFIG_MISSING, what).hint(hint));
         }
         if !given.is_given("nats.url") {
-            project.nats_url = exported(NATS_URL).or_else(|| project.read_variable(NATS_URL, &file));
+            project.nats_url = match exported(NATS_URL) {
+                Some(url) => Some(url),
+                None => project.read_variable(NATS_URL, &file)?,
+            };
         }
         Ok(project)
     }
 
-    fn read_variable(&mut self, name: &str, file: &EnvFile) -> Option<String> {
-        let value = file.get(name)?;
+    fn read_variable(&mut self, name: &str, file: &EnvFile) -> Result<Option<String>, Fault> {
+        let Some(value) = file.get(name) else { return Ok(None) };
+        file.ensure_complete(name)?;
         self.remarks.push(format!("{name} is read from {}", file.file_of(name)));
-        Some(value)
+        Ok(Some(value))
     }
 
     /// Converts a URL that was written for another client, and notes which of its options are dropped.
