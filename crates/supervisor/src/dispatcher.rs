@@ -16,6 +16,7 @@ use waljet_dispatch::{
 };
 use waljet_ops::consumers::HandlerSummary;
 use waljet_ops::metrics::{Families, Histogram, Metric};
+use waljet_postgres::error::SCHEMA_OLDER;
 
 use crate::health::{Health, with_hint};
 
@@ -93,12 +94,14 @@ pub(crate) fn health(tracker: &DispatchStatusTracker) -> Health {
 }
 
 /// Returns whether the dispatcher can reach NATS and at least one database. Other databases may be down, and consumers
-/// may have stopped.
+/// may have stopped. No database may be outdated: the previous release can still serve it, so a rolling deployment must
+/// not replace that release.
 pub(crate) fn can_serve(tracker: &DispatchStatusTracker) -> bool {
     let DispatcherStatus { databases, problems, .. } = tracker.status();
     let unreadable = databases.values().filter(|is_readable| !**is_readable).count();
+    let has_outdated = problems.iter().any(|problem| problem.code == SCHEMA_OLDER.name());
     // Each unreadable database has one problem, so any additional problem is about NATS.
-    unreadable < databases.len() && problems.len() == unreadable
+    !has_outdated && unreadable < databases.len() && problems.len() == unreadable
 }
 
 /// Appends all metrics of the dispatcher to `text`, in Prometheus' format.

@@ -39,8 +39,10 @@ async fn an_outdated_database_holds_up_only_its_own_consumers_until_the_printed_
     let mut billing = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
     shop.publish("created", ONE, 1).await?;
     billing.work().await?;
-    let ready = shop.rig.get("/readyz").await?;
-    ensure!(ready.status == 503 && ready.body.contains("waljet init --consumer"), "{ready:?}");
+    for path in ["/readyz", "/readyz?standby=ok"] {
+        let ready = shop.rig.get(path).await?;
+        ensure!(ready.status == 503 && ready.body.contains("waljet init --consumer"), "{path}: {ready:?}");
+    }
     let status = run_cli_with(&shop.rig, &env, &["status"]).await?.out;
     ensure!(status.contains("/mail, part consumers of schema waljet has version 4"), "{status}");
 
