@@ -46,6 +46,7 @@ fn assembler(choice: u8) -> Assembler {
         content_type: Some("application/json".into()),
         columns: Vec::new(),
         templates: Vec::new(),
+        verbatim: choice & 128 != 0,
         cloud_events: (choice & 8 != 0).then_some(cloud_events),
     };
     Assembler::new(&outbox, route, headers)

@@ -13,9 +13,9 @@ use waljet_jetstream::{Auth, ModeChoice, NatsOptions, PublisherOptions, StreamOp
 use waljet_pipeline::poll::{LEASE, PollOptions};
 use waljet_pipeline::restore::catch_up::InDoubt;
 use waljet_pipeline::{
-    CloudEventMode, CloudEventOptions, Columns, DeadLetterOptions, DeadLetterOrder, EventIds, FromColumn,
-    HeaderOptions, LabelOptions, OutboxOptions, OutboxTable, ReplayWindow, RetryOptions, Route, WindowOptions,
-    constant,
+    CloudEventMode, CloudEventOptions, ColumnZone, Columns, DeadLetterOptions, DeadLetterOrder, EventIds, FromColumn,
+    HeaderOptions, LabelOptions, OutboxOptions, OutboxTable, ReplayWindow, RetryOptions, Route, TimeZone,
+    WindowOptions, constant,
 };
 use waljet_postgres::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
 use waljet_relay::spans::parse_headers;
@@ -174,7 +174,7 @@ pub(super) fn build(values: &Effective) -> Config {
         dispatch: crate::dispatch::build(values, &relay),
         relay,
         servers: ServerSelection::of(values),
-        redact: values.list("dead_letter.redact"),
+        redact: values.redacted_names(),
         consumer_databases: libpq::databases(values, "consumers.databases"),
         standby_is_ready: false,
         warnings: super::event_values::warnings(values.entries.iter().map(|entry| &entry.path), |path| {
@@ -211,7 +211,8 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
     let connect = libpq::connect(values).expect("the connection options were checked");
     let table = |(table, assumed): (&OutboxTable, &Vec<String>)| {
         let columns = &table.columns;
-        let optional = [&columns.headers, &columns.tenant_id, &columns.schema_version].into_iter().flatten();
+        let optional =
+            [&columns.headers, &columns.tenant_id, &columns.schema_version, &columns.not_before].into_iter().flatten();
         let optional = optional.map(String::as_str).filter(|name| constant(name).is_none());
         // An optional column is required if the user has named it, but may be missing if only the preset names it.
         let (named_by_preset, named_by_user): (Vec<&str>, Vec<&str>) =
@@ -265,6 +266,7 @@ fn build_headers(values: &Effective) -> HeaderOptions {
         content_type: values.text_if("headers.content_type"),
         columns: values.named_columns("headers.columns"),
         templates: templates::headers(values),
+        verbatim: values.bool("headers.verbatim"),
         cloud_events: mode.map(|mode| CloudEventOptions {
             mode,
             source: values.text("cloudevents.source"),
@@ -275,7 +277,7 @@ fn build_headers(values: &Effective) -> HeaderOptions {
 }
 
 /// The `outbox.columns` keys of the columns that make up an event.
-const COLUMN_KEYS: [&str; 10] = [
+const COLUMN_KEYS: [&str; 11] = [
     "id",
     "aggregate_type",
     "aggregate_id",
@@ -286,6 +288,7 @@ const COLUMN_KEYS: [&str; 10] = [
     "tenant_id",
     "schema_version",
     "xid",
+    "not_before",
 ];
 
 /// The constant that stands in for the payload of a table whose body template needs none.
@@ -323,6 +326,11 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
             sequence: column_if("sequence"),
             xid: column_if("xid"),
             created_at: column_if("created_at"),
+            created_at_zone: ColumnZone::Exact,
+            not_before: column_if("not_before"),
+            time_zone: (values.text_if(&format!("{section}.time_zone")))
+                .or_else(|| values.text_if("outbox.time_zone"))
+                .and_then(|name| TimeZone::named(&name)),
             further: extra_columns(route, headers, &format!("{schema}.{name}")),
             optional_in_templates: header_template_columns.difference(&in_templates).map(ToString::to_string).collect(),
             in_templates: in_templates.into_iter().map(str::to_owned).collect(),

@@ -14,7 +14,7 @@ use waljet_event::{InvalidPattern, check_pattern};
 use waljet_fault::Fault;
 use waljet_job::units::format_duration;
 use waljet_pipeline::cloud_event::is_extension;
-use waljet_pipeline::{InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, row_headers};
+use waljet_pipeline::{InvalidTemplate, Pattern, Route, Rule, Template, TimeZone, UnsafeToken, row_headers};
 use waljet_postgres::TableName;
 
 use super::libpq;
@@ -182,6 +182,11 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
     if values.is("outbox.message_prefix", "waljet") {
         let what = "expected another prefix than \"waljet\", which is reserved for the relay's own messages";
         faults.push(values.invalid_value("outbox.message_prefix", what));
+    }
+    for path in tables.iter().map(|(section, _)| format!("{section}.time_zone")) {
+        if values.text_if(&path).is_some_and(|name| TimeZone::named(&name).is_none()) {
+            faults.push(values.invalid_value(&path, "expected the name of a time zone, such as UTC or Europe/Berlin"));
+        }
     }
     for (section, _) in &tables {
         let path = format!("{section}.columns.renamed");

@@ -28,3 +28,7 @@ pub const KEYS: &[Key] = &{
     third.copy_from_slice(PARTS[2]);
     all
 };
+
+/// The names whose values are hidden, whatever `dead_letter.redact` adds.
+pub(crate) const REDACTED: &str = "api_key, authorization, card_number, cookie, credential, cvc, cvv, jwt, otp, \
+    passphrase, passwd, password, private_key, secret, token";

@@ -293,6 +293,16 @@ mod tests {
         assert_eq!(config.relay.drain_timeout, waljet_pipeline::DEFAULT_DRAIN_TIMEOUT);
         assert_eq!(config.relay.route.subject_space(), "outbox.>".into());
         assert_eq!(config.admin_listen.as_deref(), Some("127.0.0.1:9464"));
+        assert_eq!(config.relay.retention.keep, Duration::from_secs(7 * 24 * 3600));
+    }
+
+    #[test]
+    fn names_to_redact_add_to_the_built_in_ones() {
+        let names =
+            |list: &str| parsed(&format!("postgres.url = 'postgres://a@b/c'\ndead_letter.redact = {list}")).redact;
+        let built_in = names("[]");
+        assert!(built_in.contains(&"password".to_owned()), "{built_in:?}");
+        assert_eq!(names("['token', 'iban']"), [built_in, vec!["iban".to_owned()]].concat());
     }
 
     #[test]

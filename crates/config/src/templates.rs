@@ -38,7 +38,7 @@ pub(super) fn without_secrets(values: &Effective, entry: &ResolvedKey) -> Option
         return entry.value.clone();
     };
     let normalized = |name: &str| name.to_lowercase().replace(['-', '_'], "");
-    let secrets = Vec::from_iter(values.list("dead_letter.redact").iter().map(|name| normalized(name)));
+    let secrets = Vec::from_iter(values.redacted_names().iter().map(|name| normalized(name)));
     let shown = |line: &String| match line.split_once(':') {
         Some((name, _)) if secrets.iter().any(|secret| normalized(name).contains(secret)) => {
             format!("{name}: {HIDDEN}")

@@ -10,6 +10,7 @@ use std::time::Duration;
 use waljet_jetstream::Secret;
 use waljet_pipeline::{FromColumn, constant};
 
+use super::keys::REDACTED;
 use super::origin::ValueOrigin;
 use super::resolve::Effective;
 use super::token::Token;
@@ -134,6 +135,17 @@ impl Effective {
 
     pub(super) fn list(&self, path: &str) -> Vec<String> {
         if let Some(ConfigValue::List(items)) = self.value(path) { items.clone() } else { Vec::new() }
+    }
+
+    /// Returns the built-in names whose values are hidden, and those that `dead_letter.redact` adds.
+    pub(super) fn redacted_names(&self) -> Vec<String> {
+        let mut names = Vec::from_iter(REDACTED.split(", ").map(str::to_owned));
+        for name in self.list("dead_letter.redact") {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        names
     }
 
     /// The items `column` or `column:name` of a list, each with the name under which it is sent.

@@ -24,6 +24,7 @@ mod subjects;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod time_zone;
 mod values;
 
 use serde::Serialize;
@@ -38,7 +39,10 @@ use waljet_job::{Failure, Job, halt};
 use waljet_postgres::error::{COLUMN_MISSING, TABLE_MISSING};
 use waljet_postgres::existing_slot::{self, Configured};
 use waljet_postgres::installation::Installation;
-use waljet_postgres::{ConnectOptions, SourceOptions, TableName, TableSample, event_tables, outbox_tables};
+use waljet_postgres::time_zone::default_zone;
+use waljet_postgres::{
+    ConnectOptions, SampledColumn, SourceOptions, TableName, TableSample, event_tables, outbox_tables,
+};
 use waljet_relay::{RelayOptions, observe};
 
 use self::columns::Essentials;
@@ -88,7 +92,8 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
         let redaction = Redaction::of(&choice.config);
         let samples = Box::pin(messages::read(&relay.nats, &streams, &guess)).await;
         let pairing = Box::pin(pair(&relay.source.connect, &guess, &samples, &redaction)).await;
-        let (plan, warnings) = learned_plan(&guess, &pairing, &samples, &redaction);
+        let (mut plan, warnings) = learned_plan(&guess, &pairing, &samples, &redaction);
+        Box::pin(add_time_zones(&relay.source.connect, &mut plan, &pairing)).await?;
         let mut settings = plan.settings();
         let mut detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
         // An existing stream is shared with the present relay. `read_back` parses only the settings that shape the
@@ -196,6 +201,25 @@ fn learned_plan<'a>(
             )
         }
     }
+}
+
+/// Adds the time zone of each table whose times have none.
+async fn add_time_zones(
+    connect: &ConnectOptions,
+    plan: &mut ConfigPlan<'_>,
+    pairing: &Pairing<'_>,
+) -> Result<(), Fault> {
+    let is_local = |column: &SampledColumn| column.type_name == "timestamp";
+    if !plan.tables.iter().flat_map(|table| &table.sample.columns).any(is_local) {
+        return Ok(());
+    }
+    let default = default_zone(connect).await?;
+    for (index, table) in plan.tables.iter_mut().enumerate() {
+        let columns = &table.sample.columns;
+        let is_local = |name: &str| columns.iter().any(|column| column.name == name && is_local(column));
+        table.time_zone = time_zone::setting(&table.columns, is_local, pairing.tables.get(index), default.as_ref());
+    }
+    Ok(())
 }
 
 /// Comments out the steps, so that the user does not paste them without reviewing the differences.

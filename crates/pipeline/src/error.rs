@@ -22,6 +22,8 @@ pub(crate) const ROW_UNREADABLE: Code = Code::dead_letter("row-unreadable");
 pub(crate) const MESSAGE_UNREADABLE: Code = Code::dead_letter("message-unreadable");
 /// A column that every event needs is empty.
 pub(crate) const COLUMN_EMPTY: Code = Code::dead_letter("column-empty");
+/// A row is due later than its commit.
+pub(crate) const DUE_LATER: Code = Code::dead_letter("due-later");
 /// A column that becomes a header or a part of the subject has a control character.
 pub(crate) const CONTROL_CHARACTER: Code = Code::dead_letter("control-character");
 /// The payload is not JSON, although it must be.
@@ -164,6 +166,14 @@ pub const CODES: &[(Code, &str)] = &[
          event aside as a dead letter. The outbox table has no constraint against such rows. Fill in the column with \
          `waljet dead-letters edit --set COLUMN=VALUE`. To prevent this, add `NOT NULL` and `CHECK (column <> '')`, as \
          in the table that `waljet init` creates.",
+    ),
+    (
+        DUE_LATER,
+        "The column in `outbox.columns.not_before` makes the row due more than a minute after its commit. waljet does \
+         not delay rows, so the relay set the event aside as a dead letter instead of publishing it early. Later events \
+         of the same aggregate wait behind it. Let your poller send such rows, by [running both side by \
+         side](../relay/migrate-from-a-poller.md#run-both-side-by-side), and discard the dead letter. To publish the \
+         event at once, use `waljet dead-letters retry`. If the column does not delay events, remove the key.",
     ),
     (
         CONTROL_CHARACTER,

@@ -17,3 +17,4 @@ pub(crate) mod outbox;
 pub(crate) mod restorer;
 pub(crate) mod route;
 pub mod row_headers;
+pub(crate) mod time_zone;

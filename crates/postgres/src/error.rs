@@ -96,6 +96,8 @@ pub(crate) const ROW_TOO_LONG: Code = Code::retry("row-too-long");
 pub(crate) const TABLE_KIND: Code = Code::halt("table-kind");
 /// Mapped columns do not exist.
 pub const COLUMN_MISSING: Code = Code::halt("column-missing");
+/// The zone of a `timestamp` column is needed, but not known.
+pub(crate) const TIME_ZONE: Code = Code::halt("time-zone");
 /// A polled table does not reliably contain the transactions of its rows.
 pub(crate) const POLL_XID: Code = Code::halt("poll-xid");
 /// A polled table does not reliably contain the order of its rows.
@@ -437,6 +439,12 @@ pub const CODES: &[(Code, &str)] = &[
         "PostgreSQL does not send the outbox's rows to the slot. Either the configured outbox is a view, a foreign \
          table, an unlogged table or a temporary table, or inserts go to [child tables](messages.md#child-tables). Use \
          an ordinary or a partitioned table.",
+    ),
+    (
+        TIME_ZONE,
+        "A column of the outbox table has the type `timestamp`, so its values do not say in which time zone they are. \
+         The database's default zone is not UTC, so they may be local times or UTC. waljet does not guess, because it \
+         would select the wrong rows. Set [`outbox.time_zone`](messages.md#time-zones).",
     ),
     (
         COLUMN_MISSING,

@@ -57,6 +57,7 @@ pub use outbox::row::{
 pub use outbox::sample::{SampledColumn, TableSample};
 pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
 pub use outbox::search::{EventRow, RowNames, RowSearch, SearchedTable};
+pub use outbox::time_zone;
 pub use setup::check::access::check_access;
 pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
 pub use setup::check::table::missing_columns;

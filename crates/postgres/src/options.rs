@@ -95,7 +95,7 @@ impl PolledTable {
 
 /// Returns whether messages are made from the column that has this name now.
 pub(crate) fn is_mapped(names: &Columns, column: &str) -> bool {
-    let optional = [&names.headers, &names.tenant_id, &names.schema_version].into_iter().flatten();
+    let optional = [&names.headers, &names.tenant_id, &names.schema_version, &names.not_before].into_iter().flatten();
     names
         .required()
         .chain(optional.chain(&names.further).chain(names.template_columns()).map(String::as_str))

@@ -13,4 +13,5 @@ pub(crate) mod row;
 pub(crate) mod sample;
 pub(crate) mod scan;
 pub(crate) mod search;
+pub mod time_zone;
 pub(crate) mod writer;

@@ -18,6 +18,7 @@ use waljet_pipeline::{
     Columns, DeadLetterOptions, HeaderOptions, LabelOptions, MessageOptions, OutboxOptions, OutboxTable, ReplayWindow,
     RetryOptions, Route, WindowOptions,
 };
+use waljet_postgres::time_zone::ColumnTypes;
 use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{ConnectOptions, SourceOptions, TableName};
 
@@ -106,22 +107,23 @@ impl RelayOptions {
     }
 
     /// Returns the options to use for SQL queries: drops the optional columns that the preset names but the table does
-    /// not have.
+    /// not have, and determines the zone of each table's time column.
     pub fn with_existing_columns(&self) -> Call<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let mut options = self.clone();
             for (table, (source, assumed_names)) in
                 options.outbox.tables.iter_mut().zip(self.source.tables.iter().zip(&self.assumed))
             {
-                let Columns { sequence, xid, created_at, .. } = &mut table.columns;
+                let Columns { sequence, xid, created_at, created_at_zone, time_zone, .. } = &mut table.columns;
                 let is_assumed =
                     |column: &Option<String>| column.as_ref().is_some_and(|name| assumed_names.contains(name));
-                if ![&*sequence, &*xid, &*created_at].into_iter().any(is_assumed) {
+                if created_at.is_none() && ![&*sequence, &*xid].into_iter().any(is_assumed) {
                     continue;
                 }
-                let found = waljet_postgres::columns(&self.source.connect, &source.name).await?;
+                let found = ColumnTypes::read(&self.source.connect, &source.name).await?;
+                *created_at_zone = found.zone(&self.source.connect, created_at.as_deref(), time_zone.as_ref()).await?;
                 for column in [sequence, xid, created_at] {
-                    if is_assumed(column) && column.as_ref().is_some_and(|name| !found.contains(name)) {
+                    if is_assumed(column) && column.as_ref().is_some_and(|name| found.of(name).is_none()) {
                         *column = None;
                     }
                 }

@@ -260,6 +260,7 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
             aggregate_id,
             event_type,
             created_at,
+            zone: table.columns.created_at_zone.clone(),
         })
     };
     config.tables().map(read).collect()

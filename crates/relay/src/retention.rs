@@ -379,6 +379,7 @@ pub fn clean_up<'a>(
         id: &table.columns.id,
         xid: table.columns.xid.as_deref(),
         created_at,
+        zone: &table.columns.created_at_zone,
         keep,
         since: config.retention.rows_since,
         until: None,

@@ -20,7 +20,8 @@ use waljet_pipeline::{BrokerView, Checkpoint, ReplaySelection, SurveyedEvent, su
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, OwnRows, Recording, StreamBefore};
-use waljet_postgres::sql::{quote_ident, quote_literal};
+use waljet_postgres::sql::quote_literal;
+use waljet_postgres::time_zone::instant_sql;
 use waljet_postgres::{ReplaySource, SharedControlConnection, SqlSession, end_of_wal};
 
 use crate::broker::NatsStreamView;
@@ -118,7 +119,8 @@ pub fn warn_of_unread_history<'a>(config: &'a RelayOptions, unsent: Unsent<'a>) 
 async fn has_row_before(config: &RelayOptions, condition: &str, time: &str) -> Result<bool, Fault> {
     let (config, mut conditions) = (config.with_existing_columns().await?, Vec::new());
     for (table, name) in config.tables() {
-        let written = table.columns.created_at.as_deref().map_or_else(|| "NULL".to_owned(), quote_ident);
+        let instant = |column| instant_sql(column, &table.columns.created_at_zone);
+        let written = table.columns.created_at.as_deref().map_or_else(|| "NULL".to_owned(), instant);
         let (table, time) = (name.quoted(), quote_literal(time));
         // The line break ends an SQL comment that the user's condition may end with.
         conditions.push(format!(

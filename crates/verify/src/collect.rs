@@ -10,11 +10,13 @@ use std::borrow::Cow;
 use waljet_event::{History, Position, Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_jetstream::{ForeignId, StreamMessage};
+use waljet_job::Reporter;
 use waljet_pipeline::{AssemblerStep, OutboundMessage};
 use waljet_postgres::ScannedRow;
 
 use super::digest::{self, HeaderDigest, header_lines};
 use super::entry::{Content, EntryKind, Metadata, SortEntry, WalPosition};
+use super::pairing::Pairing;
 use super::schemas::Schemas;
 use super::sort::Sorter;
 use super::subjects::Subjects;
@@ -42,6 +44,8 @@ pub(super) struct Collector {
     pub(super) structured: bool,
     /// The database histories (cluster and timeline) from which the messages come.
     pub(super) histories: Vec<History>,
+    /// Finds the rows of another relay's messages that have no id header.
+    pub(super) pairing: Pairing,
     /// The number of messages that have no event id.
     pub(super) without_id: u64,
 }
@@ -65,6 +69,11 @@ impl Collector {
     /// Adds a row. `table` is the index of its table in the configuration.
     pub(super) fn row(&mut self, table: u32, row: ScannedRow) -> Result<(), Fault> {
         let only_id = |id| SortEntry { id, ..SortEntry::default() };
+        if let AssemblerStep::Event(message) = &row.step
+            && self.other_relay
+        {
+            self.pairing.add_row(message, digest::of_json(self.data(&message.payload)))?;
+        }
         let (kind, entry) = match row.step {
             AssemblerStep::Event(message) if row.selected => (EntryKind::Row, self.expected_entry(&message)),
             AssemblerStep::Event(message) => (EntryKind::OtherRow, only_id(message.id.to_string())),
@@ -84,6 +93,11 @@ impl Collector {
             time: row.created_at.map(|at| at.0),
             ..entry
         })
+    }
+
+    /// Returns the part of a body that is compared as the payload.
+    fn data<'a>(&self, body: &'a [u8]) -> &'a [u8] {
+        if self.structured { HeaderDigest::default().open_envelope(body) } else { body }
     }
 
     /// Returns the entry for the message that a row should have.
@@ -115,7 +129,7 @@ impl Collector {
         }
     }
 
-    /// Adds a message. One without an event id is only counted.
+    /// Adds a message. One without an event id is only counted, unless it is from another relay.
     pub(super) fn message(&mut self, message: &StreamMessage<'_>) -> Result<(), Fault> {
         let subject = message.subject.filter(|_| self.has_subjects);
         let stored_at = message.stored_at;
@@ -147,6 +161,9 @@ impl Collector {
         let (kind, id) = match (event.copy_of, self.event_id(&event, &block)) {
             (Some(id), _) => (EntryKind::Copy, headers::decoded(id)),
             (None, Some(id)) => (if event.retried { EntryKind::Retried } else { EntryKind::Message }, id),
+            (None, None) if self.other_relay => {
+                (EntryKind::Message, self.pairing.id_in(&block, message.payload).unwrap_or_default().into())
+            }
             (None, None) => {
                 self.without_id += 1;
                 return Ok(());
@@ -170,7 +187,7 @@ impl Collector {
         // A message without `Nats-Msg-Id` is from a previous relay, which formats JSON differently. Its content can be
         // compared only if payloads are compared as JSON documents.
         let is_comparable = event.id.is_some() || self.compares_json();
-        self.push(&SortEntry {
+        let entry = SortEntry {
             id: id.into_owned(),
             kind: kind.into(),
             sequence: i64::try_from(message.sequence).ok(),
@@ -182,7 +199,22 @@ impl Collector {
             position,
             violation,
             ..SortEntry::default()
-        })
+        };
+        match entry.content {
+            Some(content) if self.other_relay && entry.id.is_empty() => {
+                self.pairing.add_message(&entry, content.payload)
+            }
+            _ => self.push(&entry),
+        }
+    }
+
+    /// Adds the messages without an id whose body identifies their row, and counts the others. Call this last.
+    pub(super) fn pair_by_body(&mut self, reporter: &dyn Reporter) -> Result<(), Fault> {
+        if self.other_relay {
+            let pairing = std::mem::take(&mut self.pairing);
+            self.without_id += pairing.finish(&mut *reporter.begin("pairing messages"), |entry| self.push(&entry))?;
+        }
+        Ok(())
     }
 
     /// Finds the event id of a message. That of another relay may be in one of several headers.

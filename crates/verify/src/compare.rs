@@ -123,6 +123,12 @@ impl GroupComparison<'_> {
             self.rows.clear();
         }
         self.messages.sort_unstable_by_key(|message| message.sequence);
+        // A later message on another subject is a consumer's copy, and not a duplicate of the other relay.
+        let subject = |entry: &SortEntry| entry.metadata.as_ref()?.subject.clone();
+        if let Some(original) = self.messages.first().filter(|_| self.report.other_relay && self.rows.len() < 2) {
+            let original = subject(original);
+            self.messages.retain(|message| subject(message) == original);
+        }
         let has_row = !self.rows.is_empty() || self.explanation(EntryKind::OtherRow).is_some();
         self.report.has_ids |= !self.messages.is_empty();
         self.report.has_common_id |=

@@ -21,6 +21,7 @@ pub mod error;
 mod metadata;
 mod order;
 mod pace;
+mod pairing;
 mod pending;
 pub mod report;
 pub mod run;

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Fault, counted};
 use waljet_job::Reporter;
+use waljet_pipeline::ColumnZone;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::diagnosis::check_polling;
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
@@ -124,6 +125,7 @@ async fn add_rows_after_snapshot(
             table: name.clone(),
             id: table.columns.id.clone(),
             created_at: table.columns.created_at.clone(),
+            zone: table.columns.created_at_zone.clone(),
             stored: table.columns.xid.clone().zip(checkpoint.visible.clone()),
         };
         let (ids, mut add_result) = (config.outbox.event_ids(table), Ok(()));
@@ -153,7 +155,8 @@ pub(super) async fn earlier_rows(config: &RelayOptions, collector: &mut Collecto
     for ((table, name), condition) in tables.into_iter().zip(earlier.conditions) {
         let Some(condition) = condition else { continue };
         let (connect, id) = (config.source.connect.clone(), table.columns.id.clone());
-        let rows = RowOptions { connect, table: name.clone(), id, created_at: None, stored: None };
+        let rows =
+            RowOptions { connect, table: name.clone(), id, created_at: None, zone: ColumnZone::Exact, stored: None };
         let (ids, mut add_result) = (config.outbox.event_ids(table), Ok(()));
         rows.ids(&condition, |id| {
             count += 1;

@@ -226,7 +226,7 @@ impl VerifyReport {
                 "no message has the id of a row. Either that relay sends other ids than outbox.columns.id, or it \
                  deletes its rows"
             } else {
-                "its messages have no ids. Let it send the row's id as Nats-Msg-Id"
+                "its messages have no ids, and no body identifies a row. Let it send the row's id as Nats-Msg-Id"
             };
             self.doubts.push(hint!("cannot tell whether the other relay loses events: {why}"));
             self.rows.unknown += missing;

@@ -115,7 +115,8 @@ async fn read_and_compare(
         Against::Stream(name) => Box::pin(run.read_other_stream(&name)).await?,
         Against::File(dump) => Box::pin(run.file(dump)).await?,
     }
-    let VerifyRun { collector, limits, mut report, .. } = run;
+    let VerifyRun { mut collector, limits, mut report, .. } = run;
+    collector.pair_by_body(reporter)?;
     collector.schemas.as_ref().map_or(Ok(()), Schemas::check_decided)?;
     report.messages_without_id = collector.without_id;
     compare(collector.entries, collector.subjects, &limits, &mut report, reporter)?;
@@ -326,8 +327,8 @@ impl VerifyRun<'_> {
                 RowTime::Local => {
                     self.limits.zone_margin = micros(ZONE_MARGIN);
                     self.report.notes.push(format!(
-                        "the times in {name} have no time zone and are read as UTC: if they are local times, begin \
-                         --since earlier by the difference"
+                        "the times in {name} have no time zone, and outbox.time_zone is not set: if the stream has \
+                         removed old messages, events that are missing up to a day later may count as expired"
                     ));
                 }
                 RowTime::Unknown => {

@@ -1,6 +1,7 @@
 //! The outbox as people have it: their tables, subjects and envelopes, messages without a table, and cleanup.
 
 mod cloud_events;
+mod due_times;
 mod existing_tables;
 mod large_rows;
 mod lost_stream;
@@ -13,6 +14,7 @@ mod retention;
 mod routes;
 mod subject_column;
 mod templates;
+mod time_zones;
 mod values;
 
 use anyhow::{Context, Result, ensure};

@@ -1,9 +1,10 @@
 //! A schema whose parts have different versions and owners. The tests in `formats` cover whole older installations.
 
 use anyhow::{Result, ensure};
+use tokio::net::{TcpListener, TcpStream};
 use waljet_integration::formats::succeeds;
 use waljet_integration::{LIMIT, fails, found, insert, newest, not_ready, run_cli, sql_on, stored};
-use waljet_schema::{CONSUMERS, INBOX, PARTS, Part, TIMERS, WEBHOOKS};
+use waljet_schema::{CONSUMERS, INBOX, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
 use waljet_testbed::{Rig, connect};
 
 /// Returns the parts that need an upgrade.
@@ -109,4 +110,26 @@ async fn serve_waits_only_if_the_part_that_it_may_not_upgrade_is_the_relays() ->
     stored(&rig, 2).await?;
     assert_eq!(outdated(&rig).await?, ["timers"]);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_whose_first_login_gets_no_response_still_rejects_an_outdated_schema() -> Result<()> {
+    let mut rig = newest().await?;
+    install_previous(&rig, "postgres", RELAY).await?;
+    let (listener, port) = (TcpListener::bind("127.0.0.1:0").await?, rig.postgres.port());
+    rig.set(
+        "postgres.url",
+        &rig.postgres.url().replace(&port.to_string(), &listener.local_addr()?.port().to_string()),
+    )?;
+    let forward = async {
+        let _unanswered = listener.accept().await?;
+        loop {
+            let (mut client, mut server) = (listener.accept().await?.0, TcpStream::connect(("127.0.0.1", port)).await?);
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    };
+    tokio::select! {
+        result = forward => result,
+        fault = fails(&rig, &["dead-letters", "list"], 1, "schema-older") => fault.map(drop),
+    }
 }

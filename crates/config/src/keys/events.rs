@@ -174,6 +174,12 @@ pub(super) const KEYS: &[Key] = &[
          the event gets its own ordering key, so it never waits for another event.",
     ),
     unset(
+        "outbox.time_zone",
+        ValueKind::Name,
+        "The [time zone](messages.md#time-zones) in which your service writes columns of type `timestamp`, such as \
+         `UTC` or `Europe/Berlin`. Defaults to UTC if that is the database's default zone.",
+    ),
+    unset(
         "outbox.id_prefix",
         ValueKind::Prefix,
         "A prefix for each event id in `Nats-Msg-Id`. Set it if other events in the stream can have the same ids as \
@@ -241,7 +247,15 @@ pub(super) const KEYS: &[Key] = &[
     unset(
         "outbox.columns.created_at",
         ValueKind::OptionalColumn,
-        "A `timestamptz` column with the time of the insert. `waljet replay --since` and `--until` select rows by it.",
+        "A `timestamptz` or `timestamp` column with the time of the insert. The cleanup, and the flags `--since` and \
+         `--until`, select rows by it.",
+    ),
+    unset(
+        "outbox.columns.not_before",
+        ValueKind::OptionalColumn,
+        "A `timestamptz` or `timestamp` column with the time before which a row must not be published. waljet does not \
+         delay rows, so a row that is due more than a minute after its commit [becomes a dead \
+         letter](messages.md#rows-that-are-due-later).",
     ),
     unset(
         "outbox.columns.renamed",
@@ -258,6 +272,7 @@ pub(super) const KEYS: &[Key] = &[
     key("outbox.tables.*.payload_format", ValueKind::Choice(&["any", "json"]), "any", "As `outbox.payload_format`."),
     unset("outbox.tables.*.body", ValueKind::Text, "As `outbox.body`, whose value this table does not inherit."),
     key("outbox.tables.*.null_key", ValueKind::Choice(&["refuse", "own"]), "refuse", "As `outbox.null_key`."),
+    unset("outbox.tables.*.time_zone", ValueKind::Name, "As `outbox.time_zone`, which is the default."),
     unset(
         "outbox.tables.*.id_prefix",
         ValueKind::Prefix,
@@ -281,6 +296,7 @@ pub(super) const KEYS: &[Key] = &[
     unset("outbox.tables.*.columns.sequence", ValueKind::OptionalColumn, "As `outbox.columns.sequence`."),
     unset("outbox.tables.*.columns.xid", ValueKind::OptionalColumn, "As `outbox.columns.xid`."),
     unset("outbox.tables.*.columns.created_at", ValueKind::OptionalColumn, "As `outbox.columns.created_at`."),
+    unset("outbox.tables.*.columns.not_before", ValueKind::OptionalColumn, "As `outbox.columns.not_before`."),
     unset("outbox.tables.*.columns.renamed", ValueKind::List, "As `outbox.columns.renamed`."),
     key(
         "route.subject",
@@ -369,6 +385,13 @@ pub(super) const KEYS: &[Key] = &[
          A header is omitted if one of its columns is NULL.",
     ),
     unset("headers.json", ValueKind::List, "Headers with a JSON template, such as `['id: \"{column.id}\"']`."),
+    key(
+        "headers.verbatim",
+        ValueKind::Bool,
+        "false",
+        "Whether your own headers keep their bytes, even if they are [not ASCII](messages.md#values-that-are-not-ascii). \
+         Applies to the headers from the row, from `headers.columns` and from templates.",
+    ),
     key(
         "cloudevents.mode",
         ValueKind::Choice(&["off", "binary", "structured"]),

@@ -1,6 +1,6 @@
 //! The keys for NATS, publishing, checkpoints, replay, retention, retries and dead letters.
 
-use super::{key, unset};
+use super::{REDACTED, key, unset};
 use crate::key::{Key, ValueKind};
 
 pub(super) const KEYS: &[Key] = &[
@@ -160,9 +160,9 @@ pub(super) const KEYS: &[Key] = &[
     key(
         "retention.keep",
         ValueKind::Duration { min: "0s", max: "3650d" },
-        "1h",
-        "How long a row is kept after it was written, for example to allow a replay from the table. In an installation \
-         created by `waljet serve`, cleanup is enabled by default and rows are kept for 7 days.",
+        "7d",
+        "How long a row is kept after it was written. A repair or a replay needs the rows of the events that it \
+         publishes.",
     ),
     key(
         "retention.stream",
@@ -243,10 +243,9 @@ pub(super) const KEYS: &[Key] = &[
     key(
         "dead_letter.redact",
         ValueKind::List,
-        "api_key, authorization, card_number, cookie, credential, cvc, cvv, jwt, otp, passphrase, passwd, password, \
-         private_key, secret, token",
+        REDACTED,
         "Names of headers, columns and JSON keys whose values are [hidden](personal-data.md#redaction) \
          in all commands, HTTP routes and pages. A name also matches as part of a longer name: `token` hides \
-         `access_token` and `refreshToken`. Your list replaces the default.",
+         `access_token` and `refreshToken`. Your list adds to the default.",
     ),
 ];

@@ -9,14 +9,14 @@ use waljet_event::headers::MSG_ID;
 use waljet_pipeline::row_headers::parse_row_headers;
 use waljet_postgres::{SampledColumn, TableSample};
 
-use super::names::{self, has_type, is_filled, is_one_of, named, texts};
+use super::mark;
+use super::names::{self, TIMES, has_type, is_filled, is_one_of, named, texts};
 use super::setting::Setting;
 use super::values;
 
 // Space-separated lists of PostgreSQL type names.
 const DOCUMENTS: &str = "jsonb json bytea text xml";
 pub(super) const KEYS: &str = "uuid text int8 int4 int2 numeric";
-pub(super) const TIMES: &str = "timestamptz timestamp";
 
 /// The columns that every outbox table must have.
 #[derive(Clone, Copy)]
@@ -123,6 +123,7 @@ pub(super) struct ColumnPlan<'a> {
     pub(super) payload: ColumnChoice,
     pub(super) headers: ColumnChoice,
     pub(super) created_at: ColumnChoice,
+    pub(super) not_before: ColumnChoice,
     tenant_id: Option<&'a SampledColumn>,
     schema_version: Option<&'a SampledColumn>,
     sequence: Option<&'a SampledColumn>,
@@ -148,6 +149,7 @@ impl<'a> ColumnPlan<'a> {
             ),
             headers: headers(find(names::HEADERS, DOCUMENTS), id),
             created_at: created_at(columns),
+            not_before: column(mark::due_times(columns).next()),
             tenant_id: find(names::TENANT, KEYS),
             schema_version: find(names::SCHEMA_VERSION, KEYS),
             sequence: columns.iter().find(|column| column.is_serial && is_distinct(column)),
@@ -190,6 +192,7 @@ impl<'a> ColumnPlan<'a> {
             column(self.xid).setting("xid"),
             self.created_at.setting("created_at"),
         ]);
+        all.extend((!self.not_before.name.is_empty()).then(|| self.not_before.setting("not_before")));
         all
     }
 }

@@ -9,8 +9,7 @@ use serde::Serialize;
 use waljet_postgres::SampledColumn;
 use waljet_postgres::sql::quote_literal;
 
-use super::columns::TIMES;
-use super::names::{self, has_type, is_filled, is_one_of, named, texts};
+use super::names::{self, TIMES, has_type, is_filled, is_one_of, named, texts};
 
 /// Status values that mean "not sent yet" (`WAITING`), and "abandoned by the poller" (`GIVEN_UP`).
 const WAITING: &str = "pending new created scheduled ready queued waiting unsent unpublished unprocessed notpublished";

@@ -29,6 +29,9 @@ pub(super) const STATUS: &str = "status state publishstatus deliverystatus";
 pub(super) const DUE_AT: &str = "available scheduled due visible notbefore deliver publish send process run \
     next nextattempt nextretry nexttry retry";
 
+/// The PostgreSQL types of a column with a time.
+pub(super) const TIMES: &str = "timestamptz timestamp";
+
 /// Prefixes and suffixes that a name may have, as in `event_payload_json` and `OccurredOnUtc`.
 const BEFORE: &str = "event message msg outbox record nats kafka serialized target destination is date";
 const AFTER: &str = "json bytes name at on utc atutc onutc time date timestamp after for";

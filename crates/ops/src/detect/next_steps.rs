@@ -60,7 +60,7 @@ impl Handover {
                         has_rows_due_later = true;
                         due_warnings.push(format!(
                             "warning: {name} has {} with a future time in {:?}; waljet does not wait for that time, \
-                             and would publish such rows early; see {SIDE_BY_SIDE}",
+                             so keep your poller for such rows; see {SIDE_BY_SIDE}",
                             counted(count, "unsent row"),
                             column.name
                         ));

@@ -19,10 +19,10 @@ use waljet_jetstream::{ExistingStream, RecentMessage};
 use waljet_postgres::{SampledColumn, TableSample};
 
 use self::contents::{Contents, digest, member_digests};
-use super::columns::{KEYS, TIMES};
+use super::columns::KEYS;
 use super::mark;
 use super::messages::StreamSample;
-use super::names::{self, has_type, is_one_of};
+use super::names::{self, TIMES, has_type, is_one_of};
 use super::plan::{ConfigPlan, TablePlan};
 use super::secrets::masked;
 use super::values::{bytes, instant, normalized};
@@ -49,6 +49,8 @@ pub(super) struct Pairing<'a> {
     pub(super) tables: Vec<Pairs<'a>>,
     /// Describes the other streams and subjects with messages for the same rows.
     pub(super) copies: BTreeSet<String>,
+    /// The sequences of the copies in `stream` itself.
+    pub(super) copy_sequences: HashSet<u64>,
     /// Why there are no pairs, although messages may match rows.
     pub(super) failure: Option<String>,
 }
@@ -88,6 +90,7 @@ struct Match {
     /// Whether the message has the row's id anywhere, and whether it has it in an id header.
     has_id: bool,
     has_id_header: bool,
+    has_payload: bool,
     /// Whether the row is not marked as unsent, and its id or a payload with some content matches.
     may_be_sent: bool,
 }
@@ -163,7 +166,14 @@ impl<'a> Candidates<'a> {
         // If a table has a subject column, a real message matches that column too, so weak matches are not allowed.
         let allows_weak = tables.iter().all(|table| table.columns.subject.is_none());
         self.keep_credible(&mut matches, allows_weak);
+        let credible = matches.clone();
         let (stream, copies) = self.keep_originals(&mut matches);
+        let kept: HashSet<_> = matches.iter().map(|found| found.message).collect();
+        let dropped = credible.iter().filter(|found| !kept.contains(&found.message)).map(|found| self.candidate(found));
+        let copy_sequences = dropped
+            .filter(|copy| stream.is_some_and(|stream| stream.name == copy.stream.name))
+            .map(|copy| copy.message.sequence)
+            .collect();
         // If the real stream is drained or unreadable, a consumer's copies are all that is left to match.
         if let Some((known, other)) = guess.stream_of_subject_column().zip(stream)
             && matches.iter().all(|found| self.candidate(found).stream.name != known.name)
@@ -184,7 +194,7 @@ impl<'a> Candidates<'a> {
             }
             pairs.push(Pairs { rows: sample.select(&row_indexes), messages });
         }
-        Pairing { stream, tables: pairs, copies, failure: None }
+        Pairing { stream, tables: pairs, copies, copy_sequences, failure: None }
     }
 
     /// Returns the best match of each message that has one, in the order of the messages.
@@ -236,7 +246,11 @@ impl<'a> Candidates<'a> {
     /// Drops messages that consumers derived from the relay's. Returns the relay's stream, and where the copies are.
     fn keep_originals(&self, matches: &mut Vec<Match>) -> (Option<&'a ExistingStream>, BTreeSet<String>) {
         let stream = |found: &Match| self.candidate(found).stream.name.as_str();
-        let rank = |found: &Match| (found.score, Reverse(self.candidate(found).message.time));
+        // Nothing is better evidence than both id and payload. A copy may only repeat them in more places.
+        let rank = |found: &Match| {
+            let score = if found.has_id && found.has_payload { usize::MAX } else { found.score };
+            (score, Reverse(self.candidate(found).message.time))
+        };
         // For each row, its original message: the best match, and of equal ones the earliest.
         let mut originals: HashMap<_, Match> = HashMap::new();
         for found in matches.iter() {
@@ -261,10 +275,21 @@ impl<'a> Candidates<'a> {
         let main = tallies.into_iter().max_by_key(|(_, tally)| (tally.lead >= 0, tally.matches)).map(|(name, _)| name);
         copies.retain(|name| Some(*name) != main);
         matches.retain(|found| !copies.contains(stream(found)));
-        // Within the remaining streams, drop weaker matches too, and report the subjects that lose all of theirs.
+        // Within the remaining streams, drop the copies too, and report the subjects that lose all of theirs.
         let subject = |found: &Match| self.candidate(found).message.subject.as_str();
         let mut dropped: HashSet<_> = matches.iter().map(subject).collect();
-        matches.retain(|found| found.score == originals[&found.row].score);
+        // The original of an early copy may precede the sample. So a subject counts only if it mostly has originals.
+        let on_other_subject = |found: &&Match| subject(found) != subject(&originals[&found.row]);
+        let copy_counts = count_each(matches.iter().filter(on_other_subject).map(subject));
+        let counts = count_each(matches.iter().map(subject));
+        matches.retain(|found| {
+            let (message, original) = (self.candidate(found).message, self.candidate(&originals[&found.row]).message);
+            // The relay itself may have sent a message twice.
+            let is_same = message.subject == original.subject
+                && message.headers == original.headers
+                && message.body == original.body;
+            is_same && copy_counts.get(subject(found)).is_none_or(|copies| copies * 2 <= counts[subject(found)])
+        });
         for found in matches.iter() {
             dropped.remove(subject(found));
         }
@@ -395,7 +420,7 @@ impl RowIndex {
             + 2 * usize::from(has_payload)
             + other_columns;
         let may_be_sent = !row.is_unsent && (has_id || row.payloads.iter().any(has_long));
-        Some(Match { message, row: row_id, score, strength, has_id, has_id_header, may_be_sent })
+        Some(Match { message, row: row_id, score, strength, has_id, has_id_header, has_payload, may_be_sent })
     }
 
     /// Returns whether only one row has this digest.

@@ -39,6 +39,7 @@ pub(super) struct TablePlan<'a> {
     pub(super) subject: Option<Learned>,
     pub(super) body: Option<Learned>,
     pub(super) id_prefix: Option<Learned>,
+    pub(super) time_zone: Option<Setting>,
     /// Whether the settings were inferred from the stream's messages.
     pub(super) is_learned: bool,
 }
@@ -79,7 +80,15 @@ impl<'a> ConfigPlan<'a> {
         let Subjects { columns, stream, filters } = subjects::decide(samples, streams);
         let table = |(sample, subject)| {
             let columns = ColumnPlan::guess(sample, subject);
-            TablePlan { sample, columns, subject: None, body: None, id_prefix: None, is_learned: false }
+            TablePlan {
+                sample,
+                columns,
+                subject: None,
+                body: None,
+                id_prefix: None,
+                time_zone: None,
+                is_learned: false,
+            }
         };
         let tables: Vec<_> = samples.iter().zip(columns).map(table).collect();
         Self { default_subject: template(&tables, streams), tables, stream, filters, headers: usual_headers(samples) }
@@ -100,6 +109,7 @@ impl<'a> ConfigPlan<'a> {
             settings.extend(table.id_prefix.iter().map(|prefix| prefix.setting("id_prefix")));
             settings.extend(table.subject.iter().filter(|_| index > 0).map(|subject| subject.setting("subject")));
             settings.extend(table.body.iter().map(|body| body.setting("body")));
+            settings.extend(table.time_zone.clone());
             let in_section =
                 |setting: Setting| Setting { key: format!("{}.{}", section(index), setting.key), ..setting };
             all.extend(settings.into_iter().chain(columns.settings()).map(in_section));
@@ -144,6 +154,10 @@ impl<'a> ConfigPlan<'a> {
             all.extend((!entries.is_empty()).then(|| Setting { doubts, ..Setting::new(key, entries) }));
         }
         all.extend(of_kind(HeaderKind::ContentType).map(|header| header.value.setting("headers.content_type")));
+        // The team's consumers do not decode headers, unless they already read waljet's.
+        let has_own = !all.is_empty() || self.tables.iter().any(|table| !table.columns.headers.name.is_empty());
+        let is_from_waljet = self.stream.is_some_and(|stream| stream.has_note);
+        all.extend((has_own && !is_from_waljet).then(|| Setting::new("headers.verbatim", true)));
         all
     }
 

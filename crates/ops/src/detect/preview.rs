@@ -97,7 +97,10 @@ impl Preview {
             lines.push(format!("warning: {dead_letters} of {rows} sampled rows would become dead letters: {reason}"));
         }
         if let Some(column) = &self.due_at {
-            lines.push(format!("note: waljet does not wait for {column:?}: it publishes each row at its commit"));
+            lines.push(format!(
+                "note: waljet does not wait for {column:?}: a row that is due more than a minute after its commit \
+                 becomes a dead letter"
+            ));
         }
         if let Some(SentMark { column, .. }) = &self.mark {
             lines.push(format!(

@@ -145,6 +145,7 @@ impl Evidence<'_> {
         let is_ignored = self.is_ignored();
         let is_unpaired = |message: &&RecentMessage| {
             !paired.contains(&message.sequence)
+                && !self.pairing.copy_sequences.contains(&message.sequence)
                 && !is_ignored(message)
                 && (message.sequence > first_paired || oldest_row.is_some_and(|oldest| message.time > oldest))
                 && self.config.relay.stream.subject_space.covers(&message.subject)

@@ -75,6 +75,8 @@ fn names_types_constraints_and_rows_decide_about_the_columns() {
         (r#"id text unique = a; headers text = {"Nats-Msg-Id": "b"}"#, "headers=?"),
         ("updatedAt timestamp; OccurredOnUtc timestamp", "created_at=OccurredOnUtc"),
         ("available_at timestamptz; done timestamptz null; sent_at timestamptz", "created_at=sent_at?"),
+        ("next_retry timestamptz null; available_at timestamptz", "not_before=available_at verbatim=-"),
+        ("headers jsonb", "not_before=- verbatim=true"),
     ] {
         assert_has(&plan(&[table(columns)], &[]), expected);
     }

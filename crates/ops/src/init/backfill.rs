@@ -129,6 +129,8 @@ async fn publish(
     mut shutdown: Shutdown,
     reporter: &dyn StepReporter,
 ) -> Result<Exit, Failure> {
+    // The operator has chosen these rows, including those for which a poller has scheduled a retry.
+    let relay = &RelayOptions { outbox: relay.outbox.clone().without_due_times(), ..relay.clone() };
     let process = ProcessState::default();
     // What to do with rows for which it cannot be told whether they were published.
     let in_doubt = relay.in_doubt;

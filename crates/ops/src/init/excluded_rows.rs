@@ -58,7 +58,7 @@ async fn warning(relay: &RelayOptions, table: &TableName, condition: &str) -> Re
     let early = if due_later.is_empty() {
         String::new()
     } else {
-        format!("; waljet ignores due times, so keep your poller for rows that must wait (see {SIDE_BY_SIDE})")
+        format!("; waljet does not delay rows, so keep your poller for rows that must wait (see {SIDE_BY_SIDE})")
     };
     Ok((count > 0).then(|| {
         hint!(

@@ -49,7 +49,8 @@ pub enum OfServe {
 
 impl Choice {
     /// Adopts the installation's stored settings, slot and source. Returns whether `waljet serve` runs the
-    /// installation. Fails if `waljet init` has to upgrade the schema first.
+    /// installation. Fails if `waljet init` has to upgrade the schema first. If the database does not respond, the
+    /// command's own sessions check that later.
     pub fn follow<'a>(&'a mut self, needs: OfServe, unnamed: UnnamedSlot, reporter: &'a dyn Reporter) -> Job<'a, bool> {
         Box::pin(async move {
             if needs == OfServe::Nothing {
@@ -62,7 +63,9 @@ impl Choice {
             // The configuration includes the settings of a running process already. That process may be of the previous
             // release, though.
             if self.config.servers.process.is_some() {
-                inspect(&self.config, LOGIN_TIMEOUT).await.iter().try_for_each(require_schema)?;
+                let inspected = inspect(&self.config, LOGIN_TIMEOUT).await;
+                self.config.relay.source.connect.checks_schema = inspected.is_err() && !is_check;
+                inspected.iter().try_for_each(require_schema)?;
                 return Ok(false);
             }
             let names_nats = self.names_nats();
@@ -73,7 +76,9 @@ impl Choice {
             let depends_on_settings =
                 matches!(needs, OfServe::Settings | OfServe::Tables) || wants_settings && !names_nats;
             let login_timeout = if depends_on_settings { REQUIRED_LOGIN_TIMEOUT } else { LOGIN_TIMEOUT };
-            let installation = match inspect(&self.config, login_timeout).await {
+            let inspected = inspect(&self.config, login_timeout).await;
+            self.config.relay.source.connect.checks_schema = inspected.is_err() && !is_check;
+            let installation = match inspected {
                 Ok(installation) => installation,
                 // Without the settings and without a NATS server, the command has no way to find the events.
                 Err(fault) if needs == OfServe::Settings && !names_nats && fault.action == Action::Retry => {

@@ -44,7 +44,7 @@ impl OutboxSearch {
         let checkpoint = checkpoint::load(relay).await;
         let stored = checkpoint.as_ref().ok().and_then(|checkpoint| checkpoint.as_ref()?.visible.clone());
         let (search, mut tables) = (RowSearch::connect(&relay.source.connect, limit).await?, Vec::new());
-        for (table, name) in relay.tables() {
+        for (table, name) in relay.with_existing_columns().await?.tables() {
             tables.push((search.table(name, &table.columns, stored.as_ref()).await?, relay.outbox.event_ids(table)));
         }
         Ok(Self { search, tables, unread: checkpoint.err() })

@@ -285,6 +285,7 @@ impl Assembler {
             return Ok(AssemblerStep::Seen);
         }
         self.known.record_commit(position.commit_lsn, commit_time);
+        let due_later = known.mapping.as_ref().ok().and_then(|mapping| mapping.check_due(row, commit_time));
         let row = match &known.mapping {
             // The position and commit time come from the catch-up, so only the row can tell the event's age.
             Ok(mapping) if position.is_from_table() => {
@@ -295,7 +296,7 @@ impl Assembler {
             Ok(mapping) => mapping.pack(origin, row),
             Err(error) => (Mapping::incomplete(origin, known.id_column, row), Some(error.clone())),
         };
-        Ok(self.compose_event(index, row, (position, commit_time)))
+        Ok(self.compose_event(index, row, due_later, (position, commit_time)))
     }
 
     /// Handles a logical message. A transactional one counts as a change; any other belongs to no transaction.
@@ -323,20 +324,26 @@ impl Assembler {
         }
         self.known.record_commit(position.commit_lsn, commit_time);
         let row = logical_message::parse(content, &self.composer.origins[index]);
-        Ok(self.compose_event(index, row, (position, commit_time)))
+        Ok(self.compose_event(index, row, None, (position, commit_time)))
     }
 
     /// Creates the message of an event from its row. If the row comes with an error, the event is refused.
+    /// `due_later` refuses it too, unless a rule drops it.
     fn compose_event(
         &mut self,
         origin: usize,
         (row, error): (PackedRow, Option<EventError>),
+        due_later: Option<EventError>,
         (position, commit_time): (Position, Timestamp),
     ) -> AssemblerStep {
         let received = std::mem::take(&mut self.received);
         let made = match error {
             None => self.composer.compose(&row, position, commit_time, SubjectBy::Route),
             Some(error) => Err(error),
+        };
+        let made = match (made, due_later) {
+            (Ok(ComposeOutcome::Message(_)), Some(error)) => Err(error),
+            (made, _) => made,
         };
         match made {
             Ok(ComposeOutcome::Message(composed)) => {

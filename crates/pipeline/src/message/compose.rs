@@ -227,7 +227,13 @@ impl Composer {
             lines += 1;
         }
         for (name, value) in event.row_headers.iter().filter(|(name, _)| !is_overridden(name)).chain(&derived) {
-            write(text, name, value);
+            if simple {
+                line(text, name, value);
+            } else if options.verbatim && row_headers::is_value(value) {
+                values.line_as(text, name, value, value);
+            } else {
+                values.line(text, name, value);
+            }
             lines += 1;
         }
         let key = OrderingKey::of(event.aggregate_type, event.aggregate_id);

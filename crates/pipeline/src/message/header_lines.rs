@@ -122,8 +122,13 @@ impl Values {
     pub(crate) fn line(&mut self, text: &mut String, name: &str, value: &str) {
         // The attributes of a CloudEvent are encoded in another way (NATS protocol binding, section 3.1.3.2).
         let sent = if is_plain(value) || is_attribute(name, value) { value.into() } else { encoded(value) };
-        line(text, name, &sent);
-        if is_word(&sent) {
+        self.line_as(text, name, value, &sent);
+    }
+
+    /// Writes one header, whose value is sent in the form `sent`.
+    pub(crate) fn line_as(&mut self, text: &mut String, name: &str, value: &str, sent: &str) {
+        line(text, name, sent);
+        if is_word(sent) {
             self.0.push(value.to_owned());
         }
     }

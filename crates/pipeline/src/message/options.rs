@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::message::column_template::{ColumnTemplate, HeaderTemplate};
 use crate::message::event_id::EventIds;
+use crate::message::time_zone::{ColumnZone, TimeZone};
 
 /// The sources of events: rows of tables, and logical messages. Both are published in commit order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,6 +27,15 @@ impl OutboxOptions {
             None if self.tables.first().is_none_or(|first| first == table) => EventIds::Plain,
             None => EventIds::of_several(&table.to_string()),
         }
+    }
+
+    /// Returns the options with which a row gives a message even if it is due later.
+    #[must_use]
+    pub fn without_due_times(mut self) -> Self {
+        for table in &mut self.tables {
+            table.columns.not_before = None;
+        }
+        self
     }
 
     /// Adds additional columns, which need not exist in every table.
@@ -93,6 +103,12 @@ pub struct Columns {
     pub xid: Option<String>,
     /// When the row was written.
     pub created_at: Option<String>,
+    /// How to read `created_at`. That depends on its type, so it is set when the columns are looked up in the database.
+    pub created_at_zone: ColumnZone,
+    /// The time before which the event must not be published.
+    pub not_before: Option<String>,
+    /// The configured zone of the table's `timestamp` columns.
+    pub time_zone: Option<TimeZone>,
     /// Additional columns that are used in subjects or headers. If the table lacks one, its value is NULL.
     pub further: Vec<String>,
     /// The columns that body and header templates use, and that the table must have.
@@ -186,6 +202,9 @@ impl Columns {
             sequence: None,
             xid: None,
             created_at: None,
+            created_at_zone: ColumnZone::Exact,
+            not_before: None,
+            time_zone: None,
             further: Vec::new(),
             in_templates: Vec::new(),
             optional_in_templates: Vec::new(),
@@ -240,6 +259,8 @@ pub struct HeaderOptions {
     pub columns: Vec<(String, String)>,
     /// Headers whose values come from templates.
     pub templates: Vec<HeaderTemplate>,
+    /// Whether the headers from rows, additional columns and templates are sent unencoded, even if they are not ASCII.
+    pub verbatim: bool,
     /// Whether and how the message is a CloudEvent.
     pub cloud_events: Option<CloudEventOptions>,
 }

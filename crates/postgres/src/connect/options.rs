@@ -69,6 +69,9 @@ pub struct ConnectOptions {
     pub is_known_direct: bool,
     /// Whether this is the database that a command uses without `--database`, so that a hint need not name it.
     pub is_default_database: bool,
+    /// Whether each session must first check that the relay's tables need no upgrade, because the command could not
+    /// check that when it began.
+    pub checks_schema: bool,
     /// Whether the sessions are those of a command that only reads. It needs no more than `SELECT`.
     pub(crate) only_reads: bool,
     /// Rejects new SQL sessions once the database has been restarted or replaced.
@@ -221,6 +224,7 @@ impl ConnectOptions {
             channel_binding: ChannelBinding::Prefer,
             pooled: false,
             is_default_database: false,
+            checks_schema: false,
             only_reads: false,
             is_known_direct: false,
             fence: None,
@@ -398,6 +402,12 @@ impl ConnectOptions {
         Arc::ptr_eq(&self.origin, &earlier.origin)
             && (self.dbname(), self.fence.is_some()) == (earlier.dbname(), earlier.fence.is_some())
             && (session_kind(self) == session_kind(earlier) || self.takes_any_session && has_settings)
+    }
+
+    /// Returns the options for a session that gets waljet's settings in each transaction, as it does behind a pooler.
+    /// Settings that are sent at login would hide the server's defaults.
+    pub(crate) fn without_login_settings(&self) -> Self {
+        Self { pooled: true, is_known_direct: false, takes_any_session: false, ..self.clone() }
     }
 
     /// Settings of the session in the form of the server's command line: `-c name=value`.

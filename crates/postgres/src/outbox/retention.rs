@@ -17,6 +17,7 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_event::History;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
+use waljet_pipeline::ColumnZone;
 use waljet_pipeline::poll::POLLED;
 use waljet_schema::{private_statement, relations_of};
 
@@ -28,6 +29,7 @@ use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, STANDBY, hint_grant};
 use crate::options::TableName;
+use crate::outbox::time_zone::earliest_value_at;
 use crate::outbox::writer::SqlSnapshot;
 use crate::setup::polling::restrict_partition_sql;
 use crate::source::polling::release_partition;
@@ -52,6 +54,8 @@ pub struct CleanUp<'a> {
     /// The column with the time of the insert, if there is one. Without it, use a `stored` snapshot that is as old as
     /// `keep`.
     pub created_at: Option<&'a str>,
+    /// The zone of that column. If it is unknown, rows are kept until they are old enough in every zone.
+    pub zone: &'a ColumnZone,
     /// How long rows are kept.
     pub keep: Duration,
     /// Rows that were written before this time stay. It needs `created_at`.
@@ -84,7 +88,7 @@ impl CleanUp<'_> {
     fn condition(&self) -> String {
         let mut all = vec![format!("({})", SqlSnapshot::new(self.stored).is_deletable(self.xid))];
         if let Some(created_at) = self.created_at {
-            all.push(format!("{} < {}", quote_ident(created_at), self.cut_off()));
+            all.push(format!("{} < {}", quote_ident(created_at), earliest_value_at(self.zone, &self.cut_off())));
             let is_later = |since| format!("{} >= {}", quote_ident(created_at), timestamptz(since));
             all.extend(self.since.map(is_later));
         }
@@ -328,10 +332,13 @@ impl Cleaner {
     /// Returns the partitions that are old enough and whose rows may all be deleted.
     async fn due_partitions(&self, clean_up: &CleanUp<'_>) -> Result<Vec<Partition>, Fault> {
         let table = clean_up.table;
+        // The partition key need not be the column with the time of the insert, and may have another type.
+        let zone = if *clean_up.zone == ColumnZone::Exact { &ColumnZone::Unknown } else { clean_up.zone };
+        let cut_off = clean_up.cut_off();
         let ended = format!(
-            "{} SELECT name, quoted FROM parts WHERE stop < {} ORDER BY stop",
+            "{} SELECT name, quoted FROM parts WHERE stop < CASE WHEN has_zone THEN {cut_off} ELSE {} END ORDER BY stop",
             parts(table),
-            clean_up.cut_off()
+            earliest_value_at(zone, &cut_off)
         );
         let mut due = Vec::new();
         for row in self.control.rows(&format!("look for old partitions of {table}"), &ended).await? {
@@ -402,7 +409,8 @@ fn parts(table: &TableName) -> String {
         "WITH bounds AS (SELECT c.oid::regclass::text AS quoted, \
            c.relname::text AS name, pg_get_expr(c.relpartbound, c.oid) AS bound \
            FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid WHERE i.inhparent = {name}::regclass), \
-         parts AS (SELECT name, quoted, CASE WHEN bound LIKE '%FROM (MINVALUE)%' THEN '-infinity' \
+         parts AS (SELECT name, quoted, bound LIKE '%+00'')' AS has_zone, \
+           CASE WHEN bound LIKE '%FROM (MINVALUE)%' THEN '-infinity' \
            ELSE substring(bound FROM 'FROM [(]''([^'']+)''[)]') END::timestamptz AS start, \
            CASE WHEN bound LIKE '%TO (MAXVALUE)' THEN 'infinity' \
            ELSE substring(bound FROM 'TO [(]''([^'']+)''[)]') END::timestamptz AS stop \
@@ -437,6 +445,7 @@ mod tests {
             id: "id",
             xid: Some("xid"),
             created_at: Some("at"),
+            zone: &ColumnZone::Exact,
             keep: Duration::from_secs(90),
             stored: "5:9:6",
             since: None,

@@ -17,13 +17,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_event::Timestamp;
 use waljet_fault::{Code, Fault};
-use waljet_pipeline::{EventIds, IdDigest, Visible};
+use waljet_pipeline::{ColumnZone, EventIds, IdDigest, Visible};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, text};
 use crate::error::{CATCH_UP, OPEN_TRANSACTION, hint_grant, timed_out};
 use crate::options::TableName;
+use crate::outbox::time_zone::instant_sql;
 use crate::outbox::writer;
 use crate::setup::slot::waits::{WAIT_REPORT_INTERVAL, Wait, session_name};
 use crate::sql::{quote_ident, quote_literal};
@@ -44,6 +45,8 @@ pub struct RowOptions {
     pub id: String,
     /// The column with the time of the insert, if there is one.
     pub created_at: Option<String>,
+    /// The zone of that column.
+    pub zone: ColumnZone,
     /// The column with the row's transaction, and the transactions that are certainly stored, if both are known.
     pub stored: Option<(String, Visible)>,
 }
@@ -108,7 +111,8 @@ pub fn repeated_id<'a>(
 /// not finished yet. Without columns for the transaction and the time of the insert, reuse cannot be ruled out.
 pub fn may_reuse_xids(options: &RowOptions, at: Timestamp) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
-        let (Some((xid, stored)), Some(_)) = (&options.stored, &options.created_at) else { return Ok(true) };
+        let has_time = options.created_at.is_some() && options.zone != ColumnZone::Unknown;
+        let Some((xid, stored)) = options.stored.as_ref().filter(|_| has_time) else { return Ok(true) };
         let (table, created) = (options.table.quoted(), options.created_micros());
         let later_rows = format!(
             "SELECT FROM {table} WHERE {} AND {created} > {}",
@@ -226,9 +230,14 @@ pub(crate) fn not_stored(stored: Option<&(String, Visible)>, filter: Option<&str
 }
 
 /// Returns the time in a column in microseconds since 1970, as SQL. A time that is infinite, or too late for that,
-/// counts as none.
+/// counts as none. A `timestamp` is read as UTC, which suffices to compare it with other values of the same column.
 pub(crate) fn micros(column: Option<&str>) -> String {
-    match column.map(quote_ident) {
+    instant_micros(column, &ColumnZone::Exact)
+}
+
+/// Like [`micros`], for a comparison with a clock. A time in an unknown zone counts as none.
+pub(super) fn instant_micros(column: Option<&str>, zone: &ColumnZone) -> String {
+    match column.map(|column| instant_sql(column, zone)) {
         Some(column) => {
             format!(
                 "CASE WHEN isfinite({column}) \
@@ -273,7 +282,7 @@ impl RowOptions {
     }
 
     fn created_micros(&self) -> String {
-        micros(self.created_at.as_deref())
+        instant_micros(self.created_at.as_deref(), &self.zone)
     }
 
     /// Runs a query that may read the whole table.

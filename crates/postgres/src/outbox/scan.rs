@@ -15,7 +15,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_fault::hint::command;
 use waljet_pgoutput::{ColumnValue, Oid, Xid};
-use waljet_pipeline::{Assembler, AssemblerStep, ColumnLayout, Columns, MessageOptions, SourceChange};
+use waljet_pipeline::{Assembler, AssemblerStep, ColumnLayout, ColumnZone, Columns, MessageOptions, SourceChange};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
@@ -23,6 +23,7 @@ use crate::domains::resolved_atttypid;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, TableName, is_mapped};
 use crate::outbox::layout;
+use crate::outbox::time_zone::{TIMESTAMP, TIMESTAMPTZ, instant_sql, unknown_zone};
 use crate::setup::publication;
 use crate::sql::quote_ident;
 
@@ -34,9 +35,6 @@ const SLOW_STATEMENT_THRESHOLD: Duration = Duration::from_millis(50);
 const MAX_PAGES: u64 = 16;
 /// How long to wait for the next row.
 const ROW_TIMEOUT: Duration = Duration::from_secs(60);
-/// `timestamp` and `timestamptz` in `pg_type`.
-const TIMESTAMP: Oid = Oid(1114);
-const TIMESTAMPTZ: Oid = Oid(1184);
 
 /// Planner settings that force a TID range scan. Any other plan would read the whole table for each range of pages.
 const SETTINGS: &[(&str, &str)] = &[
@@ -65,7 +63,7 @@ pub struct ScanOptions {
 pub enum RowTime {
     /// Nothing. All rows are selected.
     Unknown,
-    /// A time without a time zone, which is read as UTC.
+    /// A time in an unknown time zone, which is read as UTC. Rows cannot be selected by it.
     Local,
     /// The exact time.
     Exact,
@@ -125,8 +123,15 @@ impl TableScan {
             let find = |name: &Option<String>| columns.iter().find(|column| Some(&column.name) == name.as_ref());
             let sequence = find(&names.sequence).map_or_else(|| "NULL".to_owned(), |column| quote_ident(&column.name));
             let (time, created_at) = match find(&names.created_at) {
-                Some(column) if column.type_oid == TIMESTAMPTZ => (RowTime::Exact, quote_ident(&column.name)),
-                Some(column) if column.type_oid == TIMESTAMP => (RowTime::Local, quote_ident(&column.name)),
+                Some(column) if names.created_at_zone == ColumnZone::Unknown => {
+                    if options.since.or(options.until).is_some() {
+                        return Err(unknown_zone(table, &column.name));
+                    }
+                    (RowTime::Local, quote_ident(&column.name))
+                }
+                Some(column) if [TIMESTAMP, TIMESTAMPTZ].contains(&column.type_oid.0) => {
+                    (RowTime::Exact, instant_sql(&column.name, &names.created_at_zone))
+                }
                 _ => (RowTime::Unknown, "NULL::timestamptz".to_owned()),
             };
             // A row is selected if it passes the publication's row filter, which does not apply to a polling relay, and
@@ -264,7 +269,9 @@ pub(super) fn assembler(
     table: &TableName,
     columns: Vec<ColumnLayout>,
 ) -> Result<Assembler, Fault> {
-    let mut assembler = Assembler::new(&message_options.outbox, message_options.route, message_options.headers);
+    // The rows have no commit time with which a due time could be compared.
+    let outbox = message_options.outbox.without_due_times();
+    let mut assembler = Assembler::new(&outbox, message_options.route, message_options.headers);
     let layout = layout::table(Oid(0), table, columns);
     // The assembler expects a replication stream, so send it a dummy transaction start and the table's columns.
     assembler.handle_change(SourceChange::Begin { commit_lsn: Lsn(1), commit_time: Timestamp(0), xid: Xid(0) }, 0)?;

@@ -18,7 +18,7 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::row::{optional, text};
 use crate::connect::server_error::ServerError;
 use crate::options::TableName;
-use crate::outbox::row::{created_at, micros};
+use crate::outbox::row::{created_at, instant_micros};
 use crate::outbox::writer;
 use crate::sql::{quote_ident, quote_literal};
 
@@ -183,7 +183,7 @@ impl SearchedTable {
 
     /// Returns the query for [`EventRow`], without a condition.
     fn select(&self) -> String {
-        let Columns { id, aggregate_type, event_type, tenant_id, created_at, .. } = &self.columns;
+        let Columns { id, aggregate_type, event_type, tenant_id, created_at, created_at_zone, .. } = &self.columns;
         let name = |column: &str| format!("left({}, {MAX_NAME_CHARS})", as_text(column));
         format!(
             "SELECT {} AS id, {} AS aggregate_type, left({}, {MAX_NAME_CHARS}) AS aggregate_id, {} AS event_type, \
@@ -193,7 +193,7 @@ impl SearchedTable {
             self.key(),
             name(event_type),
             tenant_id.as_deref().map_or_else(|| "NULL".to_owned(), name),
-            micros(created_at.as_deref()),
+            instant_micros(created_at.as_deref(), created_at_zone),
             self.is_stored.as_deref().unwrap_or("NULL"),
             self.rank(),
             self.name.quoted()

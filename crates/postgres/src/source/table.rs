@@ -30,8 +30,8 @@ use waljet_fault::{Action, Code, Fault, hint};
 use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
 use waljet_pipeline::restore::catch_up::TableSnapshot;
 use waljet_pipeline::{
-    ChangeSource, ColumnLayout, Confirmed, EventIds, Frame, Identity, Resume, SourceChange, TableLayout, Visible,
-    constant,
+    ChangeSource, ColumnLayout, ColumnZone, Confirmed, EventIds, Frame, Identity, Resume, SourceChange, TableLayout,
+    Visible, constant,
 };
 
 use super::catch_up_lock::CatchUpLock;
@@ -54,6 +54,7 @@ use crate::outbox::layout;
 use crate::outbox::row::not_stored;
 use crate::outbox::row::order::order_by;
 use crate::outbox::search::{is_aggregate, is_id};
+use crate::outbox::time_zone::value_at;
 use crate::setup::slot;
 use crate::setup::slot::SlotLifetime;
 use crate::setup::slot::creation::Creation;
@@ -126,6 +127,8 @@ pub struct ReplayTable {
     pub event_type: String,
     /// The column with the time of the insert. Needed for `since` and `until`.
     pub created_at: Option<String>,
+    /// The zone of that column.
+    pub zone: ColumnZone,
 }
 
 impl ReplayTable {
@@ -140,7 +143,8 @@ impl ReplayTable {
 impl ReplayRows {
     /// Returns the `FROM` clause for the rows of a table.
     fn source(&self, table: &ReplayTable) -> Result<String, Fault> {
-        let ReplayTable { table: name, order, id, ids, aggregate_type, aggregate_id, event_type, created_at } = table;
+        let ReplayTable { table: name, order, id, ids, aggregate_type, aggregate_id, event_type, created_at, zone } =
+            table;
         let mut all = Vec::new();
         for (time, operator) in [(&self.since, ">="), (&self.until, "<")] {
             let Some(time) = time else { continue };
@@ -151,7 +155,11 @@ impl ReplayRows {
                 return Err(Fault::new(error::COLUMN_MISSING, what)
                     .hint("set outbox.columns.created_at to a column of type timestamptz"));
             };
-            all.push(format!("{} {operator} {}", quote_ident(column), quote_literal(time)));
+            all.push(format!(
+                "{} {operator} {}",
+                quote_ident(column),
+                value_at(name, column, zone, &quote_literal(time))?
+            ));
         }
         if !self.ids.is_empty() {
             let row_ids: Vec<String> = self.ids.iter().filter_map(|id| ids.row_id(id)).map(quote_literal).collect();

@@ -27,9 +27,11 @@ use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};
 use waljet_postgres::installation::{Installation, copied_at};
 use waljet_postgres::slot::{self, LONG_CREATE_TIMEOUT};
 use waljet_postgres::sql::quote_ident;
+use waljet_postgres::time_zone::value_at;
 use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{
-    AgeColumns, Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
+    AgeColumns, Failover, ReplaySource, SlotLifetime, SlotState, TableName, TableOptions, TableRows, TableSource,
+    are_same_tables,
 };
 
 use super::owner::RecoveryLock;
@@ -81,20 +83,21 @@ pub(super) struct RecoveryServers<Lock = Arc<RecoveryLock>> {
 /// - `unsent` matches the rows that the first start of `waljet serve` left unsent.
 /// - `earlier` matches the rows that existed before the relay was set up.
 fn row_filter(
-    table: &OutboxTable,
+    (table, name): (&OutboxTable, &TableName),
     copied_at: Option<&str>,
     unsent: Option<&str>,
     earlier: Option<&str>,
-) -> Option<String> {
+) -> Result<Option<String>, Fault> {
     let mut conditions = Vec::new();
     if let (Some(column), Some(time)) = (table.columns.created_at.as_deref(), copied_at) {
+        let time = value_at(name, column, &table.columns.created_at_zone, time)?;
         conditions.push(format!("{} >= {time}", quote_ident(column)));
     }
     for excluded in [unsent, earlier].into_iter().flatten() {
         // Unlike NOT, this keeps a row for which the condition is NULL.
         conditions.push(format!("({excluded}) IS NOT TRUE"));
     }
-    if conditions.is_empty() { None } else { Some(conditions.join(" AND ")) }
+    Ok((!conditions.is_empty()).then(|| conditions.join(" AND ")))
 }
 
 impl RecoveryServers<()> {
@@ -117,7 +120,7 @@ impl RecoveryServers<()> {
         for ((table, name), earlier) in tables.into_iter().zip(conditions) {
             // Only the default outbox table can have unsent rows.
             let unsent = if *name == TimerOptions::default_outbox() { unsent.as_deref() } else { None };
-            filters.push(row_filter(table, copied_at.as_deref(), unsent, earlier.as_deref()));
+            filters.push(row_filter((table, name), copied_at.as_deref(), unsent, earlier.as_deref())?);
         }
         Ok(Self {
             config,

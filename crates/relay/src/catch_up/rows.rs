@@ -62,6 +62,7 @@ impl<O> RecoveryServers<O> {
                     table: name.clone(),
                     id: table.columns.id.clone(),
                     created_at: table.columns.created_at.clone(),
+                    zone: table.columns.created_at_zone.clone(),
                     stored: table.columns.xid.clone().zip(stored.cloned()),
                 },
                 event_ids: self.config.outbox.event_ids(table),

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tracing::debug;
 use waljet_fault::Fault;
 use waljet_postgres::sql::{quote_ident, quote_literal, timestamptz};
+use waljet_postgres::time_zone::earliest_value_at;
 use waljet_postgres::{Cleaner, SqlSession};
 
 use crate::{RelayOptions, RetentionMode, journal};
@@ -90,9 +91,10 @@ fn any_old_sql(config: &RelayOptions) -> String {
         // Without a time column, a row's age is known only from the snapshots that the rounds take, so all must run.
         let Some(created_at) = &table.columns.created_at else { return "true".to_owned() };
         let has_old = format!(
-            "EXISTS (SELECT FROM (SELECT {} AS at FROM {} LIMIT {FIRST_ROWS}) first WHERE at >= {since} AND at < {limit})",
+            "EXISTS (SELECT FROM (SELECT {} AS at FROM {} LIMIT {FIRST_ROWS}) first WHERE at >= {since} AND at < {})",
             quote_ident(created_at),
-            name.quoted()
+            name.quoted(),
+            earliest_value_at(&table.columns.created_at_zone, &limit)
         );
         // One more condition for each table. The journal covers a large table, so only its walk can be due. For a small
         // table, the subquery has no row, and the sampled rows decide.

@@ -164,7 +164,7 @@ impl BaseSettings {
         let mut rows_since = None;
         // Only an installation that `waljet serve` has created gets a cleanup by default.
         if installed.created_at.is_some() && relay.why_no_journal().is_none() {
-            defaults.extend([("retention.stream", "true"), ("retention.keep", "7d")]);
+            defaults.push(("retention.stream", "true"));
             let keeps_for_readers = relay.retention.stream || !self.is_given("retention.stream");
             if installed.has_own_outbox && keeps_for_readers && !self.is_given("retention.mode") {
                 defaults.push(("retention.mode", "delete"));

@@ -90,6 +90,32 @@ async fn the_printed_commands_publish_what_a_poller_has_left_in_a_partitioned_ta
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_configuration_has_the_zone_and_the_due_time_and_keeps_the_bytes_of_headers() -> Result<()> {
+    let rig = team(
+        r#"CREATE TABLE outbox (id uuid PRIMARY KEY, topic text NOT NULL, key text, shop text, payload jsonb, headers jsonb,
+            created_at timestamp NOT NULL DEFAULT now(), available_at timestamp, sent_at timestamp);
+        DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET TimeZone = %L', current_database(), 'America/Chicago'); END $$;
+        SET TimeZone = 'America/Chicago';
+        INSERT INTO outbox (id, topic, key, shop, payload, headers, sent_at) VALUES
+            (gen_random_uuid(), 'orders.paid', '1', 'Nord', '{"n": 1}', '{"By": "Ann"}', now()),
+            (gen_random_uuid(), 'orders.paid', 'Zoë', 'Café Nord', '{"n": 2}', '{"By": "Zoë"}', NULL)"#,
+    )
+    .await?;
+    let mut headers = async_nats::HeaderMap::new();
+    headers.insert("Shop", "Nord");
+    headers.insert("By", "Ann");
+    broker(&rig).await?.publish_with_headers("orders.paid", headers, r#"{"n": 1}"#.into()).await?.await?;
+    let printed = detect(&rig, &[]).await?;
+    let stored = move_over(&rig, &printed, 2).await?;
+    let sent = ["Shop", "By", "Aggregate-Id"].map(|name| header(&stored[1], name));
+    assert_eq!(sent, ["Café Nord", "Zoë", "=?UTF-8?Q?Zo=C3=AB?="].map(Some), "{}", printed.out);
+    for line in [r#"time_zone = "America/Chicago""#, r#"not_before = "available_at""#] {
+        assert!(printed.out.contains(line), "{line}: {}", printed.out);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_slot_is_only_proposed_unless_it_is_named_and_then_keeps_its_events() -> Result<()> {
     let rig = team("CREATE TABLE outbox (id serial PRIMARY KEY, subject text NOT NULL, data json)").await?;
     sql_on(&rig, "CREATE PUBLICATION theirs FOR TABLE outbox").await?;

@@ -45,3 +45,38 @@ async fn a_reader_learns_without_init_whether_events_are_lost_or_that_nobody_can
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_without_an_id_header_are_paired_by_their_bodies() -> Result<()> {
+    let rig = team(
+        "CREATE TABLE outbox (id serial PRIMARY KEY, topic text NOT NULL, payload json);
+        INSERT INTO outbox SELECT n, 'orders.paid', '{}' FROM generate_series(1, 3) n",
+    )
+    .await?;
+    detect(&rig, &[]).await?;
+    let broker = broker(&rig).await?;
+    let (with_id, without_id) = (r#"{"event": {"id": #}, "x": "row"}"#, r##"{"x": "#-row"}"##);
+    // The form of a body, in which `#` is the id; the messages, where `c` is a consumer's copy and `x` has another body;
+    // and the exit code with the numbers of missing, changed and duplicated events.
+    for (form, messages, expected) in [
+        (with_id, "1 2 3", [0, 0, 0, 0]),
+        (with_id, "1 1c 2 2c 3", [0, 0, 0, 0]),
+        (with_id, "1 3", [3, 1, 0, 0]),
+        (with_id, "1 2x 3", [3, 0, 1, 0]),
+        (with_id, "1 2 2 3", [3, 0, 0, 1]),
+        (without_id, "1 1c 2 3", [0, 0, 0, 0]),
+        (without_id, "1 3", [3, 1, 0, 0]),
+    ] {
+        sql_on(&rig, &format!("UPDATE outbox SET payload = replace('{form}', '#', id::text)::json")).await?;
+        broker.get_stream("TEAM").await?.purge().await?;
+        for (id, kind) in messages.split(' ').map(|message| message.split_at(1)) {
+            let body = form.replace('#', id).replace("row", if kind == "x" { "other" } else { "row" });
+            broker.publish(if kind == "c" { "orders.audit" } else { "orders.paid" }, body.into()).await?.await?;
+        }
+        let printed = as_reader(&rig, &["verify", "--json", "--wait", "0s", "--against", "stream:TEAM"]).await?;
+        let report: Value = serde_json::from_str(&printed.out).context(printed.err)?;
+        let found = json!([printed.code, report["missing"], report["changed"], report["duplicated"]]);
+        assert_eq!(found, json!(expected), "{form} {messages}: {report}");
+    }
+    Ok(())
+}

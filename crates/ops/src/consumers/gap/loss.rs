@@ -279,7 +279,7 @@ impl<'a> LossSearch<'a> {
             let mut scan =
                 TableScan::open(&relay.source, relay.message_options(), name, &table.columns, options).await?;
             if scan.time() != RowTime::Exact {
-                let what = format!("outbox.columns.created_at does not refer to a timestamptz column of {name}");
+                let what = format!("outbox.columns.created_at does not refer to a timestamp column of {name}");
                 return Err(halt(CONSUMER, what));
             }
             let mut take = |row: ScannedRow| {

@@ -8,9 +8,9 @@ use waljet_event::Timestamp;
 use waljet_postgres::{SampledColumn, TableSample};
 
 use crate::Redaction;
-use crate::detect::columns::{ColumnPlan, TIMES};
+use crate::detect::columns::ColumnPlan;
 use crate::detect::mark;
-use crate::detect::names::{self, has_type, is_one_of};
+use crate::detect::names::{self, TIMES, has_type, is_one_of};
 use crate::detect::pairing::Pairs;
 use crate::detect::secrets::{is_secret_value, masked};
 use crate::detect::values::{bytes, instant, is_same, is_same_text, json, normalized, number_text};

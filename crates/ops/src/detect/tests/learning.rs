@@ -1,12 +1,13 @@
 //! Tests of pairing and template inference. Messages are written as `subject name=value… body`.
 
 use waljet_jetstream::RecentMessage;
+use waljet_pipeline::TimeZone;
 
 use super::super::messages::StreamSample;
 use super::super::pairing::Candidates;
 use super::super::plan::ConfigPlan;
 use super::super::secrets::{is_secret_name, is_secret_value};
-use super::super::{learned_plan, values};
+use super::super::{learned_plan, time_zone, values};
 use super::{assert_has, streams, table};
 use crate::Redaction;
 
@@ -67,6 +68,51 @@ fn a_message_is_paired_by_its_id_or_payload_unless_that_may_be_a_coincidence() {
         assert_eq!(learn(columns, "s.x Nats-Msg-Id=# x").0, 0, "{columns}");
     }
     assert_eq!(learn("; doc jsonb = {} | {} | {}", "s.@ Nats-Msg-Id=#0 {}").0, 0, "the ids are those of deleted rows");
+}
+
+#[test]
+fn a_consumers_copies_in_the_same_stream_are_not_taken_for_the_relays_messages() {
+    let (tables, streams) = ([table(COLUMNS)], streams(&["s.> t.*"]));
+    let original = r#"s.@ {"id":#,"d":{"n":#}}"#;
+    for copy in [
+        r#"t.@ {"id":#,"d":{"n":#}}"#,
+        r#"t.@ Nats-Msg-Id=audit-# {"id":#,"d":{"n":#}}"#,
+        r#"s.@ Retry=1 {"id":#,"d":{"n":#}}"#,
+    ] {
+        let messages = (1..=3).flat_map(|number| [message(original, number), message(copy, number)]);
+        let messages = messages.zip(1..).map(|(message, sequence)| RecentMessage { sequence, ..message }).collect();
+        let samples = [StreamSample { stream: &streams[0], messages, failure: None }];
+        let guess = ConfigPlan::guess(&tables, &streams);
+        let pairing = Candidates::new(&samples, &redaction()).pair(&guess, &tables);
+        let paired = Vec::from_iter(pairing.tables[0].messages.iter().map(|(_, message)| message.sequence));
+        assert_eq!((paired, &pairing.copy_sequences), (vec![1, 3, 5], &[2, 4, 6].into()), "{copy}");
+        let (plan, _) = learned_plan(&guess, &pairing, &samples, &redaction());
+        assert_has(&plan.settings(), "route.subject=s.{event_type}? subjects=[s.>]");
+    }
+}
+
+#[test]
+fn the_time_zone_is_the_one_in_which_a_row_directly_precedes_its_message() {
+    // The messages are from 23:00 UTC. Each case has the database's zone, the time of the newest row, and the setting.
+    for (default, time, expected) in [
+        ("America/Chicago", "04 16:59:58", "America/Chicago"),
+        ("America/Chicago", "04 22:59:58", "UTC"),
+        ("Europe/London", "04 22:59:58", "Europe/London?"),
+        ("UTC", "04 23:00:01", "UTC"),
+        ("UTC", "05 07:59:58", "Etc/GMT-9?"),
+        ("America/Chicago", "04 16:30:00", "null?"),
+        ("UTC", "01 00:00:00", "-"),
+    ] {
+        let times = format!("2027-01-01 00:00:00 | 2027-01-01 00:00:00 | 2027-01-{time}");
+        let (tables, streams) = ([table(&format!("{COLUMNS}; created_at timestamp = {times}"))], streams(&["s.>"]));
+        let messages = (1..=3).map(|number| message(r#"s.x {"n":#}"#, number)).collect();
+        let samples = [StreamSample { stream: &streams[0], messages, failure: None }];
+        let guess = ConfigPlan::guess(&tables, &streams);
+        let pairing = Candidates::new(&samples, &redaction()).pair(&guess, &tables);
+        let (plan, default) = (&guess.tables[0].columns, TimeZone::named(default));
+        let setting = time_zone::setting(plan, |name| name == "created_at", pairing.tables.first(), default.as_ref());
+        assert_has(setting.as_slice(), &format!("time_zone={expected}"));
+    }
 }
 
 #[test]

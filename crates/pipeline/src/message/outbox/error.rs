@@ -58,6 +58,9 @@ pub enum EventError {
     /// A dead letter lacks the value or the type of a column, usually because it is older than the template.
     #[error("a template uses column {0:?}, but the dead letter lacks its value or its type")]
     NotInDeadLetter(String),
+    /// The row asks for a delay, which the relay cannot give it.
+    #[error("column {0:?} makes it due more than a minute after its commit, and waljet does not delay rows")]
+    DueLater(String),
     /// The subject.
     #[error(transparent)]
     Route(#[from] RouteError),
@@ -82,6 +85,7 @@ impl EventError {
             Self::Headers(_, HeaderError::Reserved(_)) => error::HEADER_RESERVED,
             Self::Headers(..) => error::HEADER_INVALID,
             Self::NoColumn { .. } => error::OUTBOX_COLUMNS,
+            Self::DueLater(_) => error::DUE_LATER,
             Self::Route(_) => error::SUBJECT_INVALID,
         }
     }
@@ -107,6 +111,11 @@ impl EventError {
             ),
             Self::Message(_) => "write messages with waljet.emit, which waljet init installs, and discard this dead \
                 letter".into(),
+            Self::DueLater(_) => hint!(
+                "keep your poller for such rows: see \"Run both side by side\" in docs/relay/migrate-from-a-poller.md; \
+                 to publish this event at once: {}",
+                command("dead-letters retry NUMBER")
+            ),
             Self::Route(RouteError::Outside(_)) => hint!(
                 "if the subject is correct, add it to route.subjects and to the stream, restart the relay, and retry \
                  this event; otherwise correct it with: {}",

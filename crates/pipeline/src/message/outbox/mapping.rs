@@ -16,7 +16,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use waljet_event::headers;
+use waljet_event::{Timestamp, headers};
 use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
 
 use super::packed::{RowAge, shared};
@@ -25,7 +25,7 @@ use super::{EventError, EventOrigin, PackedRow, RawEvent};
 use crate::message::binary::{self, decode_hex};
 use crate::message::column_template::ColumnType;
 use crate::message::options::constant;
-use crate::{Columns, TableLayout};
+use crate::{Columns, TableLayout, TimeZone};
 
 /// `bytea` in `pg_type`.
 const BYTEA: Oid = Oid(17);
@@ -35,6 +35,9 @@ const BPCHAR: Oid = Oid(1042);
 
 /// An event without a key gets this prefix and its id as its key.
 const GENERATED_KEY_PREFIX: &[u8] = b"waljet:event:";
+
+/// A row may be due this long after its commit, because the service's clock may be ahead of the database's.
+const DUE_TOLERANCE_MICROS: i64 = 60_000_000;
 
 /// The source of one field of an event.
 #[derive(Clone, Debug)]
@@ -66,6 +69,7 @@ pub(crate) struct Mapping {
     /// The column with the transaction that wrote the row.
     xid: Option<usize>,
     created_at: Option<usize>,
+    not_before: Option<usize>,
 }
 
 /// Which transaction wrote a row that was inserted into a partitioned table.
@@ -208,6 +212,7 @@ impl Mapping {
             further: finder.further()?,
             xid: names.xid.as_deref().and_then(|name| finder.index(name)),
             created_at: names.created_at.as_deref().and_then(|name| finder.index(name)),
+            not_before: names.not_before.as_deref().and_then(|name| finder.index(name)),
             names: names.clone(),
         })
     }
@@ -234,6 +239,19 @@ impl Mapping {
         let time = headers::commit_time(headers::parse_commit_time(text(self.created_at)?)?)?;
         let xid = text(self.xid).filter(|xid| xid.parse::<u64>().is_ok()).map(str::to_owned);
         Some(Box::new(RowAge { time, xid }))
+    }
+
+    /// Returns an error if a row must not be published yet, because it is due well after its commit.
+    #[inline]
+    pub(crate) fn check_due(&self, row: &Tuple, commit_time: Timestamp) -> Option<EventError> {
+        let text = String::from_utf8_lossy(row.get(self.not_before?)?.as_text()?);
+        // The relay starts without a configured zone only if the column needs none, or the database is in UTC.
+        let is_later = match self.names.time_zone.clone().unwrap_or(TimeZone::UTC).instant(&text) {
+            Some(due) => due.0 > commit_time.0.saturating_add(DUE_TOLERANCE_MICROS),
+            // Only times at either end of the calendar cannot be parsed, such as `infinity` or the last day of 9999.
+            None => !text.starts_with('-') && !text.ends_with("BC"),
+        };
+        self.names.not_before.as_ref().filter(|_| is_later).map(|name| EventError::DueLater(name.clone()))
     }
 
     /// Returns whether a row has the same id as the `removed` one. PostgreSQL sends only the replica identity of a

@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use tokio_postgres::config::{SslMode, SslNegotiation, TargetSessionAttrs};
 use tokio_postgres::{Client, SimpleQueryRow};
 use waljet_fault::{Action, Fault};
+use waljet_schema::{RELAY, State};
 
 use super::{ControlConnection, RESPONSE_TIMEOUT};
 use crate::connect::client_stream::{ClientStream, Established};
@@ -54,6 +55,11 @@ impl ControlConnection {
                 }
             };
             (control.steps, control.only_reads) = (Steps::current(), options.only_reads);
+            if options.checks_schema {
+                let sql = format!("SELECT ({}) AS state", RELAY.query());
+                let row = control.row("read the version of schema waljet", &sql).await?;
+                State::read(RELAY, text(&row, "state")).and_then(|state| state.too_old()).map_or(Ok(()), Err)?;
+            }
             Ok(control)
         })
     }

@@ -3,13 +3,16 @@
 use waljet_fault::Fault;
 
 use super::{COUNT_TIMEOUT, ReplayTable, TableSource};
-use crate::sql::{quote_ident, quote_literal};
+use crate::outbox::time_zone::instant_sql;
+use crate::sql::quote_literal;
 
 impl TableSource {
     /// Returns whether all rows to replay have a timestamp before `time`. Call this before reading any row.
     pub async fn is_before(&self, tables: &[ReplayTable], time: &str) -> Result<bool, Fault> {
         for (part, table) in self.remaining.iter().zip(tables) {
-            let Some(column) = table.created_at.as_deref().map(quote_ident) else { return Ok(false) };
+            let Some(column) = table.created_at.as_deref().map(|column| instant_sql(column, &table.zone)) else {
+                return Ok(false);
+            };
             let sql = format!(
                 "SELECT FROM (SELECT {column} AS written {}) selected WHERE (written < {}) IS NOT TRUE LIMIT 1",
                 part.from,

@@ -1,0 +1,143 @@
+//! Relates the times in an outbox table to instants.
+//!
+//! A `timestamp` column does not say in which zone its values are. `DEFAULT now()` writes the local time of the session,
+//! whereas many ORMs write UTC. Both agree only if the database's default zone is UTC. In any other database, the zone
+//! must be configured.
+
+use futures_util::future::BoxFuture;
+use waljet_fault::Fault;
+use waljet_pipeline::{ColumnZone, Columns, TimeZone};
+
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::options::ConnectOptions;
+use crate::connect::row::{parsed, text};
+use crate::domains::resolved_atttypid;
+use crate::error::{COLUMN_MISSING, TIME_ZONE};
+use crate::options::TableName;
+use crate::sql::{quote_ident, quote_literal};
+
+/// `timestamp` and `timestamptz` in `pg_type`.
+pub(super) const TIMESTAMP: u32 = 1114;
+pub(super) const TIMESTAMPTZ: u32 = 1184;
+
+/// The columns that a table has, each with the object id of its type.
+#[derive(Debug)]
+pub struct ColumnTypes(Vec<(String, u32)>);
+
+impl ColumnTypes {
+    /// Reads the catalog. A table that does not exist has no columns.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub fn read<'a>(connect: &'a ConnectOptions, table: &'a TableName) -> BoxFuture<'a, Result<Self, Fault>> {
+        Box::pin(async move {
+            let sql = format!(
+                "SELECT attname, {} FROM pg_attribute a WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped",
+                resolved_atttypid(),
+                table.oid()
+            );
+            let mut columns = Vec::new();
+            for row in connect.rows(&format!("read the columns of {table}"), &sql).await? {
+                columns.push((text(&row, "attname").to_owned(), parsed(&row, "atttypid")?));
+            }
+            Ok(Self(columns))
+        })
+    }
+
+    /// Returns the type of a column, if the table has that column.
+    #[must_use]
+    pub fn of(&self, column: &str) -> Option<u32> {
+        self.0.iter().find(|(name, _)| name == column).map(|(_, type_oid)| *type_oid)
+    }
+
+    /// Determines how the values of a column relate to instants.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn zone(
+        &self,
+        connect: &ConnectOptions,
+        column: Option<&str>,
+        configured: Option<&TimeZone>,
+    ) -> Result<ColumnZone, Fault> {
+        if column.and_then(|column| self.of(column)) != Some(TIMESTAMP) {
+            return Ok(ColumnZone::Exact);
+        }
+        let zone = match configured {
+            Some(zone) => Some(zone.clone()),
+            None => default_zone(connect).await?.filter(|zone| *zone == TimeZone::UTC),
+        };
+        Ok(zone.map_or(ColumnZone::Unknown, ColumnZone::Local))
+    }
+}
+
+/// Returns the zone that a session gets unless it asks for another, or `None` if that is no zone of the IANA database.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub fn default_zone(connect: &ConnectOptions) -> BoxFuture<'_, Result<Option<TimeZone>, Fault>> {
+    Box::pin(async move {
+        let control = ControlConnection::connect(&connect.without_login_settings()).await?;
+        let sql = "SELECT reset_val FROM pg_settings WHERE name = 'TimeZone'";
+        Ok(TimeZone::named(text(&control.row("read the default time zone", sql).await?, "reset_val")))
+    })
+}
+
+/// Checks that the relay can tell when the rows of a table are due.
+///
+/// # Errors
+///
+/// The column with the due time is no timestamp, its zone is unknown, or any fault of the connection.
+pub async fn check_due_time(connect: &ConnectOptions, table: &TableName, columns: &Columns) -> Result<(), Fault> {
+    let Some(column) = columns.not_before.as_deref() else { return Ok(()) };
+    let types = ColumnTypes::read(connect, table).await?;
+    // The check of the table reports a missing column.
+    if types.of(column).is_some_and(|type_oid| ![TIMESTAMP, TIMESTAMPTZ].contains(&type_oid)) {
+        return Err(Fault::new(COLUMN_MISSING, format!("column {column:?} of {table} is not a timestamp"))
+            .hint("set outbox.columns.not_before to a column of type timestamptz or timestamp"));
+    }
+    match types.zone(connect, Some(column), columns.time_zone.as_ref()).await? {
+        ColumnZone::Unknown => Err(unknown_zone(table, column)),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn unknown_zone(table: &TableName, column: &str) -> Fault {
+    let what = format!("the times in column {column:?} of {table} have no time zone, and the database is not in UTC");
+    Fault::new(TIME_ZONE, what).hint(
+        "set outbox.time_zone to the zone in which your service writes them: \"UTC\" for most ORMs, or the result of \
+         SHOW TimeZone if they come from DEFAULT now()",
+    )
+}
+
+/// Returns a column as an instant, in SQL. It is NULL if the zone is unknown.
+#[must_use]
+pub fn instant_sql(column: &str, zone: &ColumnZone) -> String {
+    match zone {
+        ColumnZone::Exact => quote_ident(column),
+        ColumnZone::Local(zone) => format!("({} AT TIME ZONE {})", quote_ident(column), quote_literal(zone.name())),
+        ColumnZone::Unknown => "NULL::timestamptz".to_owned(),
+    }
+}
+
+/// Returns the value that a column has at an instant, in SQL. A comparison with it can use the column's index.
+///
+/// # Errors
+///
+/// The zone is unknown.
+pub fn value_at(table: &TableName, column: &str, zone: &ColumnZone, instant: &str) -> Result<String, Fault> {
+    if *zone == ColumnZone::Unknown { Err(unknown_zone(table, column)) } else { Ok(earliest_value_at(zone, instant)) }
+}
+
+/// Like [`value_at`], but an unknown zone counts as the one that is furthest behind UTC.
+#[must_use]
+pub fn earliest_value_at(zone: &ColumnZone, instant: &str) -> String {
+    match zone {
+        ColumnZone::Exact => instant.to_owned(),
+        ColumnZone::Local(zone) => format!("(({instant})::timestamptz AT TIME ZONE {})", quote_literal(zone.name())),
+        ColumnZone::Unknown => format!("(({instant})::timestamptz - interval '12 hours')"),
+    }
+}
