@@ -19,5 +19,21 @@ BEGIN
 END
 $$;
 
+-- Dispatchers and deliverers recognize a restored dump by the checkpoints' system identifiers.
+DO $$
+DECLARE
+    reader regrole;
+BEGIN
+    FOR reader IN
+        SELECT a.grantee FROM pg_class journal, aclexplode(journal.relacl) a, pg_class c
+        WHERE journal.oid = to_regclass('waljet.journal') AND c.oid = to_regclass('waljet.checkpoint')
+            AND a.privilege_type = 'SELECT' AND pg_has_role(c.relowner, 'USAGE')
+            AND CASE WHEN a.grantee <> 0 THEN NOT has_column_privilege(a.grantee, c.oid, 'system_id', 'SELECT') END
+    LOOP
+        EXECUTE format('GRANT SELECT (slot, system_id) ON waljet.checkpoint TO %s', reader);
+    END LOOP;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
     LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.7.0' $$;

@@ -12,6 +12,7 @@ use waljet_config::Config;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, Hint, Remedy, hint};
 use waljet_job::{Reporter, halt};
+use waljet_pipeline::diagnosis::other_cluster;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::Installation;
 
@@ -34,13 +35,33 @@ pub async fn admit(config: &Config, applicant: Applicant) -> Result<DatabaseStat
     admit_to_installation(&installation, config, applicant).await
 }
 
-/// Admits the relay of `waljet run`, and records the admission in the database, so that the relay needs no confirmation
-/// after a failover. If no slot is configured, the relay may adopt the slot of an earlier run.
+/// Like [`admit`], for a dispatcher or a deliverer. These would not notice by themselves that the checkpoint of the
+/// configured slot is from another cluster.
 ///
 /// # Errors
 ///
 /// As for [`admit`].
-pub async fn admit_run(choice: &mut Choice, reporter: &dyn Reporter) -> Result<DatabaseStatus, Fault> {
+pub async fn admit_reader(config: &Config) -> Result<DatabaseStatus, Fault> {
+    let installation = Installation::inspect(&config.relay.source).await?;
+    let status = admit_to_installation(&installation, config, Applicant::Other).await?;
+    let foreign = installation.foreign_checkpoints().await?;
+    foreign.first().map_or(Ok(status), |checkpoint| Err(restored_dump(config, &checkpoint.slot)))
+}
+
+/// Admits the relay of `waljet run`, and records the admission in the database, so that the relay needs no confirmation
+/// after a failover. If no slot is configured, the relay may adopt the slot of an earlier run.
+///
+/// The relay reports a checkpoint of its own from another cluster as a gap, but a dispatcher or deliverer beside it
+/// starts earlier. So `guards_readers` reports that gap here.
+///
+/// # Errors
+///
+/// As for [`admit`].
+pub async fn admit_run(
+    choice: &mut Choice,
+    guards_readers: bool,
+    reporter: &dyn Reporter,
+) -> Result<DatabaseStatus, Fault> {
     let mut installation = Installation::inspect(&choice.config.relay.source).await?;
     // `true`: the configuration now names another slot, so the installation is inspected again.
     match Box::pin(follow_slot(choice, &installation, UnnamedSlot::OfOnlyRun, reporter)).await {
@@ -50,6 +71,9 @@ pub async fn admit_run(choice: &mut Choice, reporter: &dyn Reporter) -> Result<D
         Err(fault) => tracing::warn!(code = %fault.code, error = fault.summary(), "could not check for other slots"),
     }
     let database_status = admit_to_installation(&installation, &choice.config, Applicant::Other).await?;
+    if guards_readers && let Some(own) = installation.foreign_checkpoints().await?.first() {
+        return Err(other_cluster(own.system_id, own.present_id));
+    }
     // Once the admission is recorded, it survives a crash, so `OwnForNow` becomes `Own`. If it cannot be recorded, the
     // relay still runs, and the unchanged status lets the caller warn about that.
     Ok(match (installation.note_run().await, database_status) {
@@ -83,6 +107,7 @@ pub async fn database_status(
             facts.foreign_use = installation.trace_of_another().await?;
             facts.is_set_up = installation.has_checkpoint().await?;
         } else {
+            facts.foreign_checkpoint = installation.foreign_checkpoints().await?.into_iter().next();
             facts.serve_record = installation.location().await?;
             if applicant == Applicant::Other && facts.name.is_some() && facts.doubt().is_some() {
                 facts.is_unused_since_start = installation.is_unused_since_start().await?;
@@ -121,6 +146,7 @@ pub fn refusal(database_status: &DatabaseStatus, config: &Config) -> Option<Faul
                 ))
                 .asking_for(Remedy::ConfirmOriginal)
         }
+        DatabaseStatus::OfOtherCluster(slot) => restored_dump(config, slot),
         DatabaseStatus::OfAnother(foreign_use) => {
             halt(OTHER_INSTALLATION, format!("another installation has used {name}: {foreign_use}"))
                 .hint(hint_for_dev())
@@ -149,6 +175,21 @@ pub(crate) async fn check(config: &Config) -> Option<Check> {
 /// Returns the hint for a developer whose database belongs to another installation.
 pub fn hint_for_dev() -> Hint {
     hint!("use a database of your own; for a copy, such as a restored dump: {}", command("copy --dev --yes"))
+}
+
+/// Returns the error for a database in which the checkpoint of `slot` is from another cluster.
+pub(crate) fn restored_dump(config: &Config, slot: &str) -> Fault {
+    let name = database_name(&config.relay.source.connect);
+    let what =
+        format!("{name} may be a copy: the checkpoint of slot {slot:?} was written in another PostgreSQL cluster");
+    let [copy, original] = ["copy --yes", "repair --yes --is-original"].map(command);
+    halt(MAY_BE_COPY, what)
+        .hint(hint!(
+            "if it is a copy, such as for staging, run {}; if it has replaced the original, run {}",
+            copy,
+            original
+        ))
+        .asking_for(Remedy::ConfirmOriginal)
 }
 
 pub(crate) fn unfinished_restore(database: &str) -> Fault {

@@ -99,9 +99,10 @@ pub const CODES: &[(Code, &str)] = &[
         MAY_BE_COPY,
         "waljet does not process or send events, because the database may be a copy, and a copy would send the \
          original's webhooks again. This happens when the database of `waljet serve` has a different address or \
-         `serve.name` than before, or was restored from a dump. If the database is a copy, run `waljet copy --yes`. If \
-         it is the original, run `waljet serve --is-original` once. A waiting `waljet serve` then continues by itself; \
-         repeat any other command.",
+         `serve.name` than before, or when a database was restored from a dump. If the database is a copy, run \
+         `waljet copy --yes`. If it is the original, run `waljet repair --yes --is-original` or \
+         `waljet serve --is-original` once, as the hint says. A waiting `waljet serve` then continues by itself; repeat \
+         any other command.",
     ),
     (
         DATABASE_IN_USE,

@@ -119,6 +119,9 @@ pub struct Repair {
     pub in_the_way: Option<String>,
     /// What could not be examined, and why.
     pub unchecked: Vec<Hint>,
+    /// Whether nothing else was examined, because `waljet init` does nothing before the database is confirmed.
+    #[serde(skip)]
+    pub only_confirms: bool,
     /// Whether a refill is pending, so that the gaps of consumers and webhooks cannot be assessed yet.
     #[serde(skip)]
     pub awaits_refill: bool,

@@ -9,6 +9,7 @@
 
 pub mod backfill;
 mod catalog;
+mod cluster;
 mod complete;
 mod contents;
 mod dropped_outbox;
@@ -29,6 +30,7 @@ use waljet_fault::Fault;
 use waljet_schema::{RELAY, State};
 
 pub use self::catalog::catalog_version;
+pub use self::cluster::ForeignCheckpoint;
 pub use self::complete::is_complete;
 pub use self::contents::{Contents, Unfinished};
 pub use self::first_start::UnsentCount;

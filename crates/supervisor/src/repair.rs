@@ -66,7 +66,10 @@ impl RepairCommand<'_> {
                 }
                 lock.check().await?;
             }
-            Ok::<_, Failure>(repair::repair_readers(config, request, &mut plan).await?)
+            if !plan.only_confirms {
+                repair::repair_readers(config, request, &mut plan).await?;
+            }
+            Ok::<_, Failure>(())
         };
         let ended = steps.await;
         Ok(match ended {
@@ -91,7 +94,7 @@ impl RepairCommand<'_> {
             lock.check().await?;
             self.reporter.remark(&format!("step {} of {count}: {}", index + 1, step.what));
             match step.kind {
-                StepKind::ConfirmOriginal => drop(self.serve().await?.confirm_original().await?),
+                StepKind::ConfirmOriginal => Box::pin(self.confirm_original()).await?,
                 StepKind::DeleteStream => repair::delete_stream(relay).await?,
                 StepKind::AcceptHoles => journal::accept_holes(relay).await?,
                 StepKind::CreateStream => repair::create_stream(relay, self.reporter).await?,
@@ -115,11 +118,22 @@ impl RepairCommand<'_> {
         Ok(())
     }
 
+    async fn confirm_original(&self) -> Result<(), Failure> {
+        let installation = Installation::inspect(&self.config.relay.source).await?;
+        if is_served(&installation).await {
+            self.serve().await?.confirm_original().await?;
+        }
+        Ok(installation.confirm_cluster().await?)
+    }
+
     /// Lets a `waljet serve` continue that has been waiting because the database has moved to a new address. This has
     /// to come after the steps: they use the location that is stored in the database, and the service replaces it.
     async fn admit_service(&self, plan: &Repair) -> Result<(), Failure> {
         if plan.steps.iter().any(|step| step.kind == StepKind::ConfirmOriginal && step.done) {
-            Installation::inspect(&self.config.relay.source).await?.note_confirmation().await?;
+            let installation = Installation::inspect(&self.config.relay.source).await?;
+            if is_served(&installation).await {
+                installation.note_confirmation().await?;
+            }
         }
         Ok(())
     }
@@ -158,4 +172,9 @@ impl RepairCommand<'_> {
     async fn serve(&self) -> Result<Serve, Failure> {
         Box::pin(Serve::on_behalf_of_service(self.inputs.clone())).await
     }
+}
+
+/// Returns whether `waljet serve` has recorded where it ran. Its role can read that record.
+async fn is_served(installation: &Installation) -> bool {
+    installation.location().await.is_ok_and(|location| location.is_some())
 }

@@ -12,9 +12,10 @@ use tracing::warn;
 use waljet_config::{Config, Inputs};
 use waljet_fault::{Action, Fault, Invocation};
 use waljet_job::{Exit, Failure, Job, Shutdown};
-use waljet_ops::admission::{self, Applicant};
+use waljet_ops::admission;
 use waljet_ops::error::MAY_BE_COPY;
 use waljet_ops::servers::{Choice, with_source_of_serve};
+use waljet_pipeline::error::OTHER_CLUSTER;
 use waljet_postgres::error::UNREACHABLE;
 use waljet_relay::service::{OnGap, stopped_before_connecting};
 use waljet_relay::spans::Traces;
@@ -121,8 +122,11 @@ impl SetUp<'_> {
         }
         let admitted = async {
             match role {
-                Role::Relay(_) => admission::admit_run(server_choice, self.host).await,
-                Role::Dispatcher | Role::Deliverer => admission::admit(config, Applicant::Other).await,
+                Role::Relay(parts) => {
+                    let guards_readers = (parts.dispatch || parts.deliver) && self.run.at_gap == AtGap::AsConfigured;
+                    admission::admit_run(server_choice, guards_readers, self.host).await
+                }
+                Role::Dispatcher | Role::Deliverer => admission::admit_reader(config).await,
             }
         };
         match timeout(self.attempt_timeout.replace(Duration::MAX), Box::pin(admitted)).await {
@@ -130,7 +134,7 @@ impl SetUp<'_> {
                 Err(Fault::new(UNREACHABLE, format!("{} has not responded yet", config.relay.source.connect)).into())
             }
             Ok(Err(fault)) if fault.code == MAY_BE_COPY => Err(Failure { exit: Exit::CheckFault, faults: vec![fault] }),
-            Ok(Err(fault)) if fault.action == Action::Retry => Err(fault.into()),
+            Ok(Err(fault)) if fault.action == Action::Retry || fault.code == OTHER_CLUSTER => Err(fault.into()),
             // Go on after any other fault: the parts' own checks report it, together with the faults of NATS.
             Ok(Err(_)) => Ok(()),
             Ok(Ok(status)) => {

@@ -151,14 +151,14 @@ async fn all_work(rig: &Rig, terminal: &mut Terminal, flags: &str) -> Result<()>
     Ok(())
 }
 
-async fn becomes_ready(rig: &Rig, terminal: &Terminal, command: &str) -> Result<()> {
+pub(super) async fn becomes_ready(rig: &Rig, terminal: &Terminal, command: &str) -> Result<()> {
     let mut process = terminal.start(command)?;
     rig.ready().await.with_context(|| format!("{command}: {}", process.log()))?;
     process.terminate(LIMIT).map(drop)
 }
 
 /// Returns the output of a command that must report this code. Only `waljet serve` waits for the answer.
-async fn refusal(terminal: &Terminal, command: &str, code: &str) -> Result<String> {
+pub(super) async fn refusal(terminal: &Terminal, command: &str, code: &str) -> Result<String> {
     let mut process = terminal.start(command)?;
     if command.starts_with("waljet serve") {
         prints(&process, code).await?;
@@ -172,7 +172,7 @@ async fn refusal(terminal: &Terminal, command: &str, code: &str) -> Result<Strin
 }
 
 /// Returns the printed command that begins with these words.
-fn hint<'a>(output: &'a str, start: &str) -> Result<&'a str> {
+pub(super) fn hint<'a>(output: &'a str, start: &str) -> Result<&'a str> {
     let rest = output.find(start).map(|at| &output[at..]);
     rest.and_then(|rest| rest.split([';', '"', '\n']).next()).with_context(|| format!("no {start:?} in {output}"))
 }

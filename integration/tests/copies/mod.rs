@@ -2,6 +2,7 @@
 
 mod admission;
 mod dev;
+mod other_slot;
 mod production;
 mod refusals;
 mod staging;

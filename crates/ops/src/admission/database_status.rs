@@ -4,9 +4,10 @@
 //!
 //! `waljet serve`, which runs all components in one process, records its name or database address in the database. A
 //! copy inherits that record. So another name or address, or a restore from a dump, is a reason for *doubt*. The rules
-//! are more lenient for `run`, `dispatch` and `deliver`, which must keep working after a failover.
+//! are more lenient for `run`, `dispatch` and `deliver`, which must keep working after a failover. Without such a
+//! record, only the checkpoints' system identifiers reveal a restored dump.
 
-use waljet_postgres::installation::InstallationLocation;
+use waljet_postgres::installation::{ForeignCheckpoint, InstallationLocation};
 
 /// The kind of process that wants to use a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +36,8 @@ pub enum DatabaseStatus {
     },
     /// The database may be a copy for the given reason. An operator must confirm whether it is the original.
     MayBeCopy(String),
+    /// The checkpoint of this slot was written in another cluster, so the database may be a restored dump.
+    OfOtherCluster(String),
     /// A dump is being restored, so the contents of the tables are not reliable yet.
     BeingRestored,
     /// Another installation has used the database. The text describes the evidence.
@@ -55,6 +58,8 @@ pub(super) struct AdmissionFacts {
     pub(super) serve_record: Option<InstallationLocation>,
     /// Whether no relay has run since PostgreSQL started.
     pub(super) is_unused_since_start: bool,
+    /// A checkpoint that was written in another cluster, preferably that of the configured slot.
+    pub(super) foreign_checkpoint: Option<ForeignCheckpoint>,
     /// Evidence that an installation other than `waljet dev` has used the database.
     pub(super) foreign_use: Option<String>,
 }
@@ -87,6 +92,16 @@ impl DatabaseStatus {
                 facts.doubt().map(Self::OwnForNow)
             }
             Applicant::Serve | Applicant::Other => facts.doubt().map(Self::MayBeCopy),
+        };
+        // The relay's diagnosis reports its own checkpoint as a gap. But `waljet serve` would keep its other components
+        // running meanwhile, unless its record stops it.
+        let is_first_serve = applicant == Applicant::Serve && facts.serve_record.is_none();
+        let foreign = facts.foreign_checkpoint.as_ref().filter(|checkpoint| !checkpoint.is_own || is_first_serve);
+        let objection = match objection {
+            None | Some(Self::OwnForNow(_)) => {
+                foreign.map(|checkpoint| Self::OfOtherCluster(checkpoint.slot.clone())).or(objection)
+            }
+            refusal => refusal,
         };
         objection.unwrap_or(match (facts.is_declared_copy, facts.is_set_up) {
             (true, is_set_up) => Self::DeclaredCopy { is_new: !is_set_up },

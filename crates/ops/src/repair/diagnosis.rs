@@ -21,6 +21,7 @@ use waljet_pipeline::journal::Holes;
 use waljet_pipeline::restore::refill_gap;
 use waljet_postgres::SharedControlConnection;
 use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING};
+use waljet_postgres::installation::Installation;
 use waljet_postgres::timers::Timers;
 use waljet_relay::catch_up::{StreamFound, forecast};
 use waljet_relay::journal::Restore;
@@ -30,7 +31,7 @@ use waljet_relay::{RelayOptions, journal};
 
 use super::servers::running_relay;
 use super::{Repair, RepairRequest, StepKind, names};
-use crate::admission::{Applicant, admit};
+use crate::admission::{Applicant, admit, restored_dump};
 use crate::consumers::given_up;
 use crate::error::MAY_BE_COPY;
 use crate::problem::SystemPart;
@@ -47,6 +48,10 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
     Box::pin(async move {
         let relay = &config.relay;
         let mut repair = Repair::default();
+        Box::pin(repair.check_cluster(config)).await;
+        if repair.only_confirms {
+            return Ok(repair);
+        }
         let mut facts = observe(relay, Depth::Losses).await;
         let holes = add_holes(relay, &mut facts).await;
         let mut diagnosis = waljet_pipeline::diagnosis::diagnose(&facts);
@@ -154,6 +159,17 @@ async fn has_timers(relay: &RelayOptions) -> Result<bool, Fault> {
 }
 
 impl Repair {
+    /// Adds a fault if the checkpoint of another slot was written in another cluster. The later checks report a
+    /// database that cannot be read.
+    async fn check_cluster(&mut self, config: &Config) {
+        let Ok(installation) = Installation::inspect(&config.relay.source).await else { return };
+        let foreign = installation.foreign_checkpoints().await.unwrap_or_default();
+        let Some(other) = foreign.iter().find(|checkpoint| !checkpoint.is_own) else { return };
+        self.found.push(restored_dump(config, &other.slot));
+        self.plan(StepKind::ConfirmOriginal, "store that the database has replaced the one in the other cluster");
+        self.only_confirms = !foreign.iter().any(|checkpoint| checkpoint.is_own);
+    }
+
     /// Adds a fault if the database may be a copy.
     async fn check_is_original(&mut self, config: &Config, is_process_running: bool) -> Result<(), Failure> {
         // Use the stricter check of `waljet serve` only if no process is running. A running one has passed that check

@@ -137,6 +137,7 @@ async fn admit(config: &Config, installation: &Installation) -> Result<(), Fault
             "waljet dev has never run with it".to_owned()
         }
         DatabaseStatus::BeingRestored => "a restore is not finished".to_owned(),
+        DatabaseStatus::OfOtherCluster(_) => "it was restored from a dump".to_owned(),
         DatabaseStatus::OfAnother(why) | DatabaseStatus::MayBeCopy(why) | DatabaseStatus::OwnForNow(why) => why,
     };
     let name = database_name(&config.relay.source.connect);

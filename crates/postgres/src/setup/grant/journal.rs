@@ -24,7 +24,7 @@ pub async fn journal_grants(connect: &ConnectOptions) -> Result<Vec<Grant>, Faul
     let control = connect.acquire().await?;
     let has_journal = has_journal(&control).await?;
     control.keep_open();
-    Ok(if has_journal { grants().into() } else { Vec::new() })
+    Ok(if has_journal { grants() } else { Vec::new() })
 }
 
 /// Returns [`journal_grants`] as a statement that works in any database, even if the executing role may not grant them.
@@ -65,9 +65,12 @@ pub async fn check_journal_reader(connect: &ConnectOptions, of_part: &[Grant]) -
     Ok(Some(Check::warning("journal", what, hint)))
 }
 
-fn grants() -> [Grant; 3] {
-    TABLES
-        .map(|name| Grant { object: GrantObject::Table(TableName::new(OWN_SCHEMA, name)), privileges: vec!["SELECT"] })
+/// The two columns of the checkpoints show whether the database was restored from a dump.
+fn grants() -> Vec<Grant> {
+    let own = |name| TableName::new(OWN_SCHEMA, name);
+    let columns = ["slot", "system_id"].map(|name| GrantObject::Column(own("checkpoint"), name.to_owned()));
+    let objects = TABLES.map(|name| GrantObject::Table(own(name))).into_iter().chain(columns);
+    objects.map(|object| Grant { object, privileges: vec!["SELECT"] }).collect()
 }
 
 fn statements(grants: &[Grant], role: &str) -> String {
@@ -75,6 +78,7 @@ fn statements(grants: &[Grant], role: &str) -> String {
 }
 
 async fn has_journal(control: &ControlConnection) -> Result<bool, Fault> {
-    let tables = TABLES.map(|name| TableName::new(OWN_SCHEMA, name).oid()).join(", ");
+    let tables = [&TABLES[..], &["checkpoint"]].concat();
+    let tables = tables.iter().map(|name| TableName::new(OWN_SCHEMA, *name).oid()).collect::<Vec<_>>().join(", ");
     Ok(flag(&control.row("look for the journal", &format!("SELECT num_nulls({tables}) = 0 AS has")).await?, "has"))
 }
