@@ -69,11 +69,12 @@ pub(crate) async fn attempts(
     AttemptLog::of(targets, nats.get_or_try_init(|| source(config)).await?, target).await
 }
 
-/// Returns a warning and its hint if messages lack the headers by which targets select events.
+/// Returns a warning and its hint if messages lack the headers by which targets select types. A table's tenant column is
+/// always sent.
 pub fn missing_headers(config: &Config) -> Option<(&'static str, &'static str)> {
-    let sent = [config.relay.headers.aggregate_type, config.relay.headers.event_type, config.relay.headers.tenant_id];
+    let sent = [config.relay.headers.aggregate_type, config.relay.headers.event_type];
     sent.contains(&FromColumn::Never).then_some((
-        "messages do not state their type or their tenant, so targets may not get their events",
-        "set headers.aggregate_type, headers.event_type and headers.tenant_id to true",
+        "messages do not state their type, so targets may not get their events",
+        "set headers.aggregate_type and headers.event_type to true",
     ))
 }
