@@ -2,9 +2,9 @@
 
 -- Part webhooks: the targets, and what the deliverer knows about each.
 --
--- A service writes waljet.target, and reads the views waljet.target_status and waljet.target_delivery. All other tables
--- belong to `waljet deliver`. They have no foreign keys: a long transaction of the service must not block the
--- deliverer.
+-- A service writes waljet.target and waljet.public_event_type, and reads the views waljet.target_status and
+-- waljet.target_delivery. All other tables belong to `waljet deliver`. They have no foreign keys: a long transaction of
+-- the service must not block the deliverer.
 
 CREATE SCHEMA IF NOT EXISTS waljet;
 
@@ -53,7 +53,11 @@ CREATE TABLE waljet.target (
     created_xmin     bigint,
 
     -- Encrypted with the master key and bound to the target's id. Only waljet can make a value that it accepts.
-    credentials      text
+    credentials      text,
+
+    private_types    boolean     NOT NULL DEFAULT false,  -- it also gets types that are not in waljet.public_event_type
+    all_tenants      boolean     NOT NULL DEFAULT false,  -- if false, a NULL in tenant_id means events without a tenant
+    pause_note       text  -- who has paused it on the status page, when and why
 );
 
 -- Who delivers, and up to where the stream was read. One row.
@@ -87,22 +91,24 @@ CREATE TABLE waljet.delivery (
 CREATE UNIQUE INDEX delivery_has_one_row ON waljet.delivery ((true));
 
 CREATE TABLE waljet.target_state (
-    target            bigint      PRIMARY KEY,
-    behind            jsonb,  -- its own position, if it has events at or before the head that have no row
-    filter            bigint      NOT NULL,
-    blocked           boolean     NOT NULL,
-    expired           bigint      NOT NULL,
-    delivered         bigint      NOT NULL,
-    failed            bigint      NOT NULL,
-    failures_in_a_row bigint      NOT NULL,
-    probes            bigint      NOT NULL,
-    failing_since     timestamptz,
-    not_before        timestamptz NOT NULL,
-    last_success_at   timestamptz,
-    last_failure_at   timestamptz,
-    last_reason       text,
-    last_status       integer,
-    pause_cause       text
+    target              bigint      PRIMARY KEY,
+    behind              jsonb,  -- its own position, if it has events at or before the head that have no row
+    filter              bigint      NOT NULL,
+    blocked             boolean     NOT NULL,
+    expired             bigint      NOT NULL,
+    delivered           bigint      NOT NULL,
+    failed              bigint      NOT NULL,
+    failures_in_a_row   bigint      NOT NULL,
+    probes              bigint      NOT NULL,
+    failing_since       timestamptz,
+    not_before          timestamptz NOT NULL,
+    last_success_at     timestamptz,
+    last_failure_at     timestamptz,
+    last_reason         text,
+    last_status         integer,
+    pause_cause         text,
+
+    passed_over_tenants boolean     NOT NULL DEFAULT false  -- it has missed an event only for lack of a tenant
 ) WITH (fillfactor = 50);
 
 -- Events that are being sent, have failed, or wait for an earlier one of their aggregate. Texts are ASCII, as in the message's headers.
@@ -192,6 +198,15 @@ CREATE TABLE waljet.target_attempt (
 );
 COMMENT ON TABLE waljet.target_attempt IS 'The last requests to each target, if waljet serve uses its built-in NATS server.';
 
+-- The event types that targets may get. A pattern that matches nothing would end their wait, and drop their events.
+CREATE TABLE waljet.public_event_type (
+    pattern text PRIMARY KEY
+        CONSTRAINT pattern_is_one_type_and_its_only_wildcard_is_a_star CHECK (
+            length(pattern) BETWEEN 1 AND 1000
+            AND pattern COLLATE "C" !~ '[[:cntrl:],;|{}]|^[ .]| $|^[^.]*[.]$|(^|[.])[>#%]([.]|$)')
+);
+COMMENT ON TABLE waljet.public_event_type IS 'The event types that webhook targets may get, such as order.*.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.target DISABLE ROW LEVEL SECURITY;
@@ -202,6 +217,7 @@ ALTER TABLE waljet.target_recent DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_change DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_attempt DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.public_event_type DISABLE ROW LEVEL SECURITY;
 
 -- ==== Functions ====
 
@@ -499,8 +515,53 @@ BEGIN
     RETURN NEW;
 END $$;
 
+-- Tells the deliverer to read the public types again. No target has the id 0.
+CREATE OR REPLACE FUNCTION waljet.announce_public_types() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF NOT waljet.is_subscribed('waljet.target_change') THEN
+        INSERT INTO waljet.target_change (target, kind) VALUES (0, 'row');
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Keeps release 0.7.0 away from the first restricted target, to which it would send everything.
+--
+-- That release looks for the mark only when it connects. It connects again when it reads a change of a target that does
+-- not exist, so such a change precedes the target's own.
+CREATE OR REPLACE FUNCTION waljet.mark_restricted_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF to_regprocedure('waljet.webhooks_uses_restricted_targets()') IS NULL THEN
+        BEGIN
+            CREATE FUNCTION waljet.webhooks_uses_restricted_targets() RETURNS text LANGUAGE sql AS 'SELECT ''0.8.0''';
+        EXCEPTION WHEN unique_violation OR duplicate_function THEN
+            -- Another transaction was first.
+            RETURN NEW;
+        END;
+        IF NOT waljet.is_subscribed('waljet.target_change') THEN
+            INSERT INTO waljet.target_change (target, kind) VALUES (0, 'row');
+        END IF;
+    END IF;
+    RETURN NEW;
+END $$;
+
+-- A note belongs to one pause.
+CREATE OR REPLACE FUNCTION waljet.forget_target_pause() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    NEW.pause_note := NULL;
+    RETURN NEW;
+END $$;
+
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 11, '0.7.0' $$;
 
 -- ==== Triggers ====
 
@@ -509,6 +570,8 @@ CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT olde
 
 CREATE TRIGGER announce AFTER INSERT OR UPDATE OR DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.announce_target();
 CREATE TRIGGER announce_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.announce_target();
+CREATE TRIGGER announce_types AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON waljet.public_event_type
+    EXECUTE FUNCTION waljet.announce_public_types();
 CREATE TRIGGER authorize BEFORE INSERT OR UPDATE OR DELETE ON waljet.target
     FOR EACH ROW EXECUTE FUNCTION waljet.authorize_target();
 CREATE TRIGGER authorize_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.authorize_target();
@@ -517,8 +580,13 @@ CREATE TRIGGER carry_over BEFORE INSERT OR UPDATE ON waljet.target
 CREATE TRIGGER check_values BEFORE INSERT OR UPDATE ON waljet.target
     FOR EACH ROW EXECUTE FUNCTION waljet.check_target();
 CREATE TRIGGER complete BEFORE INSERT OR UPDATE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.complete_target();
+CREATE TRIGGER forget_pause BEFORE UPDATE ON waljet.target
+    FOR EACH ROW WHEN (NOT NEW.paused AND NEW.pause_note IS NOT NULL) EXECUTE FUNCTION waljet.forget_target_pause();
 CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
+CREATE TRIGGER mark_restricted BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW WHEN (NOT NEW.configured AND NOT (NEW.private_types AND (NEW.all_tenants OR NEW.tenant_id IS NOT NULL)))
+    EXECUTE FUNCTION waljet.mark_restricted_target();
 CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
 CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
 CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
@@ -527,6 +595,8 @@ CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
 ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER complete, ENABLE ALWAYS TRIGGER announce, ENABLE ALWAYS TRIGGER announce_all;
 ALTER TABLE waljet.target
     ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
+ALTER TABLE waljet.public_event_type ENABLE ALWAYS TRIGGER announce_types;
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER mark_restricted;
 
 -- ==== Views ====
 
@@ -577,6 +647,8 @@ GRANT EXECUTE ON FUNCTION waljet.target_is_visible(text), waljet.is_subscribed(r
 REVOKE ALL ON FUNCTION waljet.remember_target(), waljet.carry_over_target(), waljet.resume_target(),
     waljet.mark_target_commit() FROM PUBLIC;
 REVOKE ALL ON FUNCTION waljet.check_target() FROM PUBLIC;
+REVOKE ALL ON FUNCTION waljet.announce_public_types(), waljet.mark_restricted_target(), waljet.forget_target_pause()
+    FROM PUBLIC;
 
 -- ==== Owners ====
 
@@ -584,8 +656,9 @@ REVOKE ALL ON FUNCTION waljet.check_target() FROM PUBLIC;
 -- with more privileges has created these objects, they go to the owner of the schema.
 DO $$
 DECLARE
-    names constant name[] := '{announce_target, authorize_target, carry_over_target, check_target,
-        complete_target, delivery, is_subscribed, mark_target_commit,
+    names constant name[] := '{announce_public_types, announce_target, authorize_target, carry_over_target,
+        check_target, complete_target, delivery, forget_target_pause,
+        is_subscribed, mark_restricted_target, mark_target_commit, public_event_type,
         remember_target, resume_target, target, target_attempt,
         target_change, target_delivery, target_event, target_id,
         target_is_visible, target_recent, target_removed, target_state,

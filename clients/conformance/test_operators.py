@@ -119,6 +119,7 @@ def test_wait_and_dry_runs_know_which_events_of_the_stream_are_for_a_stopped_par
         waljet("wait")
 
         waljet("init", "--deliver")
+        service.sql("INSERT INTO waljet.public_event_type VALUES ('*')")
         target = "INSERT INTO waljet.target (name, url, events) VALUES ('acme', 'https://acme.example/', '{*.news}')"
         service.sql(target)
         trial.publish([Event("1"), Event("2", event_type="news"), Event("3", event_type="news")])

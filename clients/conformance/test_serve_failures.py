@@ -81,6 +81,7 @@ def test_the_marks_of_failed_events_do_not_pile_up(shop: Installation) -> None:
 @pytest.mark.long
 def test_each_table_and_index_stops_growing(shop: Installation) -> None:
     start(shop)
+    shop.sql("INSERT INTO waljet.public_event_type VALUES ('user.*')")
     shop.sql("INSERT INTO waljet.target (name, url, events) VALUES ('acme', %s, '{user.*}')", [shop.target.url])
     sizes = []
     for _ in range(24):
@@ -100,6 +101,7 @@ def test_each_table_and_index_stops_growing(shop: Installation) -> None:
 
 def test_operators_find_and_clear_what_waits_after_the_retention(shop: Installation) -> None:
     start(shop)
+    shop.sql("INSERT INTO waljet.public_event_type VALUES ('user.*')")
     shop.sql("INSERT INTO waljet.target (name, url, events) VALUES ('acme', %s, '{user.*}')", [shop.target.url])
     shop.waljet("targets", "pause", "acme")
     types = {

@@ -29,12 +29,18 @@ def deliverer(method: str, name: str, route: str, body: object = None) -> Any:
         return json.load(response)
 
 
-def act(form: dict[str, str]) -> str:
+def public_types() -> list[str]:
+    return [pattern for (pattern,) in sql("SELECT pattern FROM waljet.public_event_type ORDER BY 1")]
+
+
+def act(form: dict[str, str], events: list[str]) -> str:
     name = form.get("name", "")
     match form.get("do"):
         case "Add":
+            if not events or not set(events) <= set(public_types()):
+                return "Choose from the event types in the list."
             insert = "INSERT INTO waljet.target (name, url, events, tenant_id) VALUES (%s, %s, %s, %s) RETURNING name"
-            sql(insert, str(uuid.uuid4()), form.get("url", ""), form.get("events", "*").split(), TENANT)
+            sql(insert, str(uuid.uuid4()), form.get("url", ""), events, TENANT)
         case "Remove":
             sql("DELETE FROM waljet.target WHERE name = %s AND tenant_id = %s RETURNING name", name, TENANT)
         case "Show secret":
@@ -74,7 +80,9 @@ def page(message: str) -> str:
             cells = "".join(f"<td>{escape(str(text or ''))}" for text in texts)
             parts.append(f"<tr>{cells}<td>{actions(['Resend'], name=name, event=attempt['event_id'])}")
         parts.append("</table>")
-    parts.append(actions(["Add"], '<input name="url" placeholder="URL"> <input name="events" value="*">'))
+    box = '<label><input type="checkbox" name="events" value="{0}" checked> {0}</label>'
+    boxes = " ".join(box.format(escape(pattern)) for pattern in public_types())
+    parts.append(actions(["Add"], f'<input name="url" placeholder="URL"> {boxes}'))
     return "\n".join(parts)
 
 
@@ -90,8 +98,9 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         if self.headers["Sec-Fetch-Site"] != "same-origin":  # The form of another site must not act for the user.
             return self.send_error(403)
+        fields = parse_qsl(self.rfile.read(int(self.headers["Content-Length"])).decode())
         try:
-            message = act(dict(parse_qsl(self.rfile.read(int(self.headers["Content-Length"])).decode())))
+            message = act(dict(fields), [value for key, value in fields if key == "events"])
         except psycopg.errors.CheckViolation as error:
             message = str(error.diag.message_primary)
         except HTTPError as error:

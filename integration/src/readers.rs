@@ -31,7 +31,7 @@ impl Readers {
         let objects = format!(
             "CREATE TABLE seen (n bigint GENERATED ALWAYS AS IDENTITY, id text, type text, aggregate_id text);
             SELECT waljet.add_consumer('mail', '{{*}}');
-            INSERT INTO waljet.target (name, url, events) VALUES ('all', '{}', '{{*}}')",
+            INSERT INTO waljet.target (private_types, all_tenants, name, url, events) VALUES (true, true, 'all', '{}', '{{*}}')",
             receiver.url("all")
         );
         sql_on(rig, &objects).await?;

@@ -86,8 +86,9 @@ impl Project {
     /// The migration has an event of its own.
     async fn migrate(&self, receiver: &Receiver, order: &str) -> Result<()> {
         let (schema, url) = (run_cli(&self.rig, &["schema"]).await?.out, receiver.url("acme"));
-        let own =
-            format!("CREATE TABLE invoice (o text); INSERT INTO waljet.target (name, url) VALUES ('acme', '{url}')");
+        let own = format!(
+            "CREATE TABLE invoice (o text); INSERT INTO waljet.target (private_types, name, url) VALUES (true, 'acme', '{url}')"
+        );
         self.sql(&format!("{schema}{own}; {}", insert(order))).await
     }
 

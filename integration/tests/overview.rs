@@ -63,8 +63,8 @@ impl Shop {
             _ => Reply::Status(200),
         })?;
         let target = format!(
-            "INSERT INTO waljet.target (name, url, tenant_id, final_statuses) VALUES ('{TARGET}', '{0}', '<i>tenant', '{{422}}');
-            INSERT INTO waljet.target (name, url, tenant_id) SELECT 'shop-' || n, '{0}', n FROM generate_series(1, 300) n",
+            "INSERT INTO waljet.target (private_types, name, url, tenant_id, final_statuses) VALUES (true, '{TARGET}', '{0}', '<i>tenant', '{{422}}');
+            INSERT INTO waljet.target (private_types, name, url, tenant_id) SELECT true, 'shop-' || n, '{0}', n FROM generate_series(1, 300) n",
             receiver.url("hook")
         );
         sql_on(&rig, &target).await?;
@@ -180,8 +180,8 @@ fn a_visitor_without_the_token_sees_what_the_manual_says(shop: &Shop) -> Result<
         ("names, states", "name state paused pause_cause created_at"),
         ("counters", counters),
         ("the host of each URL", "host"),
-        ("the tenant", "tenant_id"),
-        ("event types", "events"),
+        ("the tenant", "tenant_id all_tenants"),
+        ("event types", "events private_types"),
         ("settings", settings),
         ("the last failure", "last_failure_at last_reason last_status"),
     ];

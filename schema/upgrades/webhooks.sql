@@ -169,3 +169,69 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 11 THEN EXECUTE $sql$
+ALTER TABLE waljet.target
+    ADD COLUMN private_types boolean NOT NULL DEFAULT true,  -- it also gets types that are not in waljet.public_event_type
+    ADD COLUMN all_tenants boolean NOT NULL DEFAULT true,  -- if false, a NULL in tenant_id means events without a tenant
+    ADD COLUMN pause_note text;
+-- This changes nothing that a target gets, and on a logical subscriber an announcement would take the publisher's number.
+DO $$
+BEGIN
+    EXECUTE 'ALTER TABLE waljet.target DISABLE TRIGGER announce';
+    UPDATE waljet.target SET all_tenants = false WHERE tenant_id IS NOT NULL;
+    EXECUTE 'ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER announce';
+END
+$$;
+ALTER TABLE waljet.target ALTER COLUMN private_types SET DEFAULT false, ALTER COLUMN all_tenants SET DEFAULT false;
+ALTER TABLE waljet.target_state
+    ADD COLUMN passed_over_tenants boolean NOT NULL DEFAULT false;
+-- The event types that targets may get. A pattern that matches nothing would end their wait, and drop their events.
+CREATE TABLE waljet.public_event_type (
+    pattern text PRIMARY KEY
+        CONSTRAINT pattern_is_one_type_and_its_only_wildcard_is_a_star CHECK (
+            length(pattern) BETWEEN 1 AND 1000
+            AND pattern COLLATE "C" !~ '[[:cntrl:],;|{}]|^[ .]| $|^[^.]*[.]$|(^|[.])[>#%]([.]|$)')
+);
+COMMENT ON TABLE waljet.public_event_type IS 'The event types that webhook targets may get, such as order.*.';
+ALTER TABLE waljet.public_event_type DISABLE ROW LEVEL SECURITY;
+CREATE TRIGGER announce_types AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON waljet.public_event_type
+    EXECUTE FUNCTION waljet.announce_public_types();
+CREATE TRIGGER forget_pause BEFORE UPDATE ON waljet.target
+    FOR EACH ROW WHEN (NOT NEW.paused AND NEW.pause_note IS NOT NULL) EXECUTE FUNCTION waljet.forget_target_pause();
+CREATE TRIGGER mark_restricted BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW WHEN (NOT NEW.configured AND NOT (NEW.private_types AND (NEW.all_tenants OR NEW.tenant_id IS NOT NULL)))
+    EXECUTE FUNCTION waljet.mark_restricted_target();
+ALTER TABLE waljet.public_event_type ENABLE ALWAYS TRIGGER announce_types;
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER mark_restricted;
+REVOKE ALL ON FUNCTION waljet.announce_public_types(), waljet.mark_restricted_target(), waljet.forget_target_pause()
+    FROM PUBLIC;
+-- The new objects get the owner of the others. Whoever reads the targets may read the list, and whoever adds targets
+-- may change it as far as they may change those.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.target'::regclass);
+    statement text;
+BEGIN
+    EXECUTE format('ALTER TABLE waljet.public_event_type OWNER TO %s', owner);
+    FOREACH statement IN ARRAY '{announce_public_types, mark_restricted_target, forget_target_pause}'::text[] LOOP
+        EXECUTE format('ALTER FUNCTION waljet.%s() OWNER TO %s', statement, owner);
+    END LOOP;
+    FOR statement IN
+        SELECT format('GRANT %s ON waljet.public_event_type TO %s', a.privilege_type,
+            coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC'))
+        FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.target'::regclass AND a.grantee <> c.relowner
+            AND (a.privilege_type = 'SELECT' OR a.privilege_type IN ('INSERT', 'UPDATE', 'DELETE') AND a.grantee IN (
+                SELECT grantee FROM aclexplode(c.relacl) WHERE privilege_type = 'INSERT' AND grantee <> 0))
+        UNION ALL
+        SELECT format('GRANT UPDATE (pause_note) ON waljet.target TO %s', a.grantee::regrole)
+        FROM pg_attribute, aclexplode(attacl) a
+        WHERE attrelid = 'waljet.target'::regclass AND attname = 'paused' AND a.privilege_type = 'UPDATE'
+            AND a.grantee <> 0
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;

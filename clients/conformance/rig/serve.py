@@ -202,6 +202,9 @@ class Installation:
         return output
 
     def add_target(self) -> None:
+        # The schema of an earlier release has no such list.
+        if self.count("pg_tables WHERE schemaname = 'waljet' AND tablename = 'public_event_type'"):
+            self.sql("INSERT INTO waljet.public_event_type VALUES ('*') ON CONFLICT DO NOTHING")
         self.sql("INSERT INTO waljet.target (name, url, events) VALUES ('acme', %s, '{order.*}')", [self.target.url])
 
     def place(self, count: int = 1, padding: int = 0) -> None:

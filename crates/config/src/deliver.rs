@@ -136,7 +136,10 @@ fn target(values: &Effective, number: usize) -> ConfiguredTarget {
     let options = TargetOptions {
         url: values.exposed(&path("url")),
         events: values.list(&path("events")),
+        // These targets are the operator's own.
+        private_types: true,
         tenant_id: values.text_if(&path("tenant_id")),
+        all_tenants: true,
         schema_versions: numbers(values, &path("schema_versions")),
         final_statuses: numbers(values, &path("final_statuses")),
         order: if is("order", "none") { Ordering::None } else { Ordering::Aggregate },

@@ -271,6 +271,7 @@ mod tests {
             "id": 7, "name": "acme", "url": "https://a.example/one", "events": ["*"], "order": "none", "concurrency": 1,
             "body": "raw", "signature": "hmac", "paused": false, "configured": false, "secret_version": 1,
             "created_at": "2026-01-01T00:00:00Z", "created_position": 0, "start_after": 0,
+            "private_types": true, "all_tenants": true,
         });
         serde_json::from_value(row).unwrap()
     }

@@ -31,6 +31,10 @@ pub const EXPIRED: Code = Code::halt("target-events-expired");
 /// The clocks of the deliverer and of a target differ.
 pub(crate) const CLOCK: Code = Code::retry("target-clock");
 
+/// What to do while the events of targets wait because no event type is public.
+pub const PUBLIC_TYPES_HINT: &str = "list all types that customers may see, in one transaction: INSERT INTO \
+    waljet.public_event_type (pattern) VALUES ('TYPE'), ('TYPE')";
+
 /// All error codes of this crate, each with what happened, the usual cause, and what to do.
 pub const CODES: &[(Code, &str)] = &[
     (

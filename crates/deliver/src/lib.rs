@@ -43,7 +43,7 @@ pub use resend::EventResend;
 pub use rules::{AfterDeadLetter, DeliveryLimits, FailureReason, Ordering, PauseCause, Time};
 pub use service::{ColocatedComponents, Deliverer, DelivererState, EndedRequest, Observer, OnGap, WebhookRepair};
 pub use signing::{KeySource, Signature};
-pub use store::{DeliveryTotals, Overview, TargetRow, TargetStatus, TargetStore};
+pub use store::{DeliveryTotals, ExemptTarget, Overview, TargetRow, TargetStatus, TargetStore};
 pub use stream::EventSource;
 
 pub use crate::http::{check_header, check_proxy, check_url, header_in_message};

@@ -7,6 +7,8 @@ pub enum Mismatch {
     Tenant,
     /// None of the target's patterns matches the event's type.
     Type,
+    /// The event's type is not public.
+    Private,
     /// The target accepts only other schema versions.
     Version,
     /// The target was created after the event.

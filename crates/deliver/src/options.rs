@@ -85,8 +85,12 @@ pub struct TargetOptions {
     pub url: Option<String>,
     /// The patterns for the event types.
     pub events: Vec<String>,
-    /// The tenant of the events; `None` for all tenants.
+    /// Whether the target also gets types that are not in `waljet.public_event_type`.
+    pub private_types: bool,
+    /// The tenant of the events.
     pub tenant_id: Option<String>,
+    /// Whether a target without a tenant gets the events of all tenants, and not only those without one.
+    pub all_tenants: bool,
     /// The schema versions of the events; `None` for all versions.
     pub schema_versions: Option<Vec<i32>>,
     /// The statuses that make an event a dead letter at once.

@@ -3,14 +3,14 @@
 //!
 //! A target is either defined by its row in `waljet.target`, or is `configured` in `[[targets]]` by the operator.
 //! `PreparedSettings` turns a row into an `Endpoint`, which sends requests, and a `Policy`, by which the scheduler
-//! paces them. `Registry` groups the endpoints into *audiences*: one for each tenant, and one for the targets that get
-//! the events of all tenants.
+//! paces them. `Registry` groups the endpoints into *audiences*: one for each tenant, and one for the targets
+//! without a tenant.
 
 mod audience;
 mod filter;
 
 use std::cell::LazyCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
@@ -114,15 +114,20 @@ impl PreparedSettings {
     }
 
     /// Derives a target's scheduling settings. The caps on concurrency and rate apply only to targets from the table.
-    fn policy(&self, TargetRow { name, options, configured, paused, .. }: &TargetRow) -> Policy {
+    fn policy(&self, row: &TargetRow) -> Policy {
+        let TargetRow { name, options, configured, paused, public_types, .. } = row;
         let (max_concurrency, max_rate) =
             if *configured { (u32::MAX, None) } else { (self.options.max_concurrency, self.options.max_rate) };
         let client = self.configured_clients.get(name).filter(|_| *configured).unwrap_or(&self.table_client);
         // Hash the conditions that select the target's events. If the hash changes, the waiting events are selected
-        // again. `schema_versions` is left out if it is not set, so that hashes stored before that setting existed
-        // still match.
+        // again. Conditions that do not apply are left out, so that hashes stored before they existed still match.
         let mut conditions = vec![json!(options.events), json!(options.tenant_id), json!(self.options.replays)];
         conditions.extend(options.schema_versions.iter().map(|versions| json!(versions)));
+        conditions.extend(public_types.as_deref().map(|patterns| json!({ "public": patterns })));
+        conditions.extend((options.tenant_id.is_none() && !options.all_tenants).then(|| json!("no tenant")));
+        // A target's events cannot be selected yet if it is missing in this process's configuration, or if no type is
+        // public. They wait in the stream.
+        let is_undecided = options.url.is_none() || row.awaits_public_types();
         let filter = digest(&SHA256, json!(conditions).to_string().as_bytes());
         Policy {
             ordering: options.order,
@@ -131,12 +136,10 @@ impl PreparedSettings {
             interval: options.rate.into_iter().chain(max_rate).map(Rate::interval).max().unwrap_or_default(),
             timeout: client.access.timeout,
             final_statuses: options.final_statuses.iter().flatten().copied().collect(),
-            // If a target is missing in this process's configuration, its events wait in the stream for a process that
-            // knows it.
-            paused: *paused || options.url.is_none(),
-            // When a paused target's events are copied from the stream to the database. Never for a target that is
-            // missing from the configuration: it matches every event, so all events would be copied.
-            copy_after: self.options.copy_after().filter(|_| options.url.is_some()),
+            paused: *paused || is_undecided,
+            // When a paused target's events are copied from the stream to the database. Never before they can be
+            // selected, or events that are not the target's would be copied, and shown in its view.
+            copy_after: self.options.copy_after().filter(|_| !is_undecided),
             filter: filter.as_ref().first_chunk().copied().map_or(0, i64::from_be_bytes),
         }
     }
@@ -148,17 +151,30 @@ pub(crate) struct Registry {
     pub(crate) prepared: Arc<PreparedSettings>,
     by_id: HashMap<TargetId, Arc<Endpoint>>,
     by_tenant: HashMap<String, Audience>,
-    of_all_tenants: Audience,
+    without_tenant: Audience,
     /// The size of the audiences' caches, which are cleared when it exceeds `MAX_TYPE_CACHE_BYTES`.
     type_cache_bytes: usize,
+    /// The public event types that were read last, so that all targets share one copy.
+    public_types: Arc<[String]>,
+    /// The targets that have missed an event for lack of a tenant since they were set, and those not reported yet.
+    passed_over: (HashSet<TargetId>, Vec<TargetId>),
     /// Whether it was logged that a replay is ignored.
     has_logged_replay: bool,
 }
 
 impl Registry {
     pub(crate) fn new(prepared: Arc<PreparedSettings>) -> Self {
-        let (by_id, by_tenant, of_all_tenants) = Default::default();
-        Self { prepared, by_id, by_tenant, of_all_tenants, type_cache_bytes: 0, has_logged_replay: false }
+        let (by_id, by_tenant, without_tenant, public_types, passed_over) = Default::default();
+        Self {
+            prepared,
+            by_id,
+            by_tenant,
+            without_tenant,
+            type_cache_bytes: 0,
+            public_types,
+            passed_over,
+            has_logged_replay: false,
+        }
     }
 
     pub(crate) fn get(&self, id: TargetId) -> Option<&Arc<Endpoint>> {
@@ -170,12 +186,17 @@ impl Registry {
     }
 
     /// Adds or replaces a target, and returns its scheduling settings.
-    pub(crate) fn set(&mut self, row: TargetRow) -> Policy {
+    pub(crate) fn set(&mut self, mut row: TargetRow) -> Policy {
         self.remove(row.id);
+        match &mut row.public_types {
+            Some(patterns) if *patterns == self.public_types => *patterns = Arc::clone(&self.public_types),
+            Some(patterns) => self.public_types = Arc::clone(patterns),
+            None => {}
+        }
         let endpoint = Arc::new(self.prepared.endpoint(row));
         match &endpoint.row.options.tenant_id {
             Some(tenant) => self.by_tenant.entry(tenant.clone()).or_default().add(endpoint.clone()),
-            None => self.of_all_tenants.add(endpoint.clone()),
+            None => self.without_tenant.add(endpoint.clone()),
         }
         let policy = self.prepared.policy(&endpoint.row);
         self.by_id.insert(endpoint.row.id, endpoint);
@@ -184,12 +205,18 @@ impl Registry {
 
     pub(crate) fn remove(&mut self, id: TargetId) {
         let Some(removed) = self.by_id.remove(&id) else { return };
-        let Some(tenant) = &removed.row.options.tenant_id else { return self.of_all_tenants.remove(&removed) };
+        self.passed_over.0.remove(&id);
+        let Some(tenant) = &removed.row.options.tenant_id else { return self.without_tenant.remove(&removed) };
         let Some(audience) = self.by_tenant.get_mut(tenant) else { return };
         audience.remove(&removed);
         if audience.is_empty() {
             self.by_tenant.remove(tenant);
         }
+    }
+
+    /// Returns the targets that have missed their first event for lack of a tenant since the last call.
+    pub(crate) fn take_passed_over(&mut self) -> Vec<TargetId> {
+        std::mem::take(&mut self.passed_over.1)
     }
 
     /// Returns the targets that want an event.
@@ -213,18 +240,25 @@ impl Registry {
             return Vec::new();
         }
         if self.type_cache_bytes > MAX_TYPE_CACHE_BYTES {
-            self.by_tenant.values_mut().chain([&mut self.of_all_tenants]).for_each(Audience::forget_types);
+            self.by_tenant.values_mut().chain([&mut self.without_tenant]).for_each(Audience::forget_types);
             self.type_cache_bytes = 0;
         }
         let event_type = event.full_type();
         let commit = LazyCell::new(|| Commit::of(event, stored_at));
-        let tenant_audience = event.tenant_id().and_then(|tenant| self.by_tenant.get_mut(&*tenant));
-        let mut targets = Vec::new();
-        for audience in [&mut self.of_all_tenants].into_iter().chain(tenant_audience) {
+        let tenant = event.tenant_id();
+        let tenant_audience = tenant.as_deref().and_then(|tenant| self.by_tenant.get_mut(tenant));
+        let (mut targets, (passed_over, unreported)) = (Vec::new(), &mut self.passed_over);
+        for audience in [&mut self.without_tenant].into_iter().chain(tenant_audience) {
             self.type_cache_bytes += audience.for_each_matching(&event_type, |endpoint| {
                 // A target gets only the events that were committed after it was created.
-                if endpoint.row.wants_version(event) && endpoint.row.precedes(&commit) {
-                    targets.push(endpoint.row.id);
+                let row = &endpoint.row;
+                if !row.wants_version(event) || !row.precedes(&commit) {
+                    return;
+                }
+                if row.wants_tenant(tenant.as_deref()) {
+                    targets.push(row.id);
+                } else if passed_over.insert(row.id) {
+                    unreported.push(row.id);
                 }
             });
         }

@@ -8,6 +8,7 @@ mod credentials;
 mod database;
 mod dead_letters;
 mod decisions;
+mod exposure;
 mod history;
 mod journaled;
 mod lease;
@@ -23,6 +24,7 @@ mod targets;
 
 pub(crate) use database::WebhookDatabase;
 pub(crate) use dead_letters::CopyCandidates;
+pub use exposure::ExemptTarget;
 pub(crate) use lease::{DeliveryLease, LEASE, SavedProgress};
 pub use progress::DeliveryTotals;
 pub(crate) use recent::Recent;

@@ -73,8 +73,10 @@ pub(crate) async fn show(rig: &Rig, deliverer: &Program, progress: &DemoProgress
         "INSERT INTO waljet.target (name, url, events) VALUES ('acme', '{}', '{{invoice.*}}')",
         endpoint.url("hooks")
     );
-    progress.show(&format!("webhooks: {add}"));
-    client.batch_execute(&add).await?;
+    for statement in ["INSERT INTO waljet.public_event_type (pattern) VALUES ('invoice.*')", &add] {
+        progress.show(&format!("webhooks: {statement}"));
+        client.batch_execute(statement).await?;
+    }
     commit(0).await?;
     until(&format!("delivered = {EVENTS}")).await?;
 

@@ -4,6 +4,7 @@
 //! deliverer is the component that sends the webhooks. Most operations here only change rows, and the deliverer then
 //! acts on those changes. Each target's signing secret is derived from one master key.
 
+pub(crate) mod exposure;
 pub(crate) mod patterns;
 mod settings_page;
 pub(crate) mod status_tracker;
@@ -26,6 +27,8 @@ use waljet_job::{Failure, halt};
 use waljet_stream::reader::Bounds;
 use waljet_stream::{Event, Message};
 
+pub use self::exposure::exempt_targets;
+use self::exposure::of_empty_list;
 use self::patterns::of_patterns;
 pub use self::settings_page::{AttemptReport, TargetState};
 pub use self::status_tracker::WebhooksStatus;
@@ -191,9 +194,10 @@ impl<'a> TargetOperations<'a> {
                 all.push(TargetReport::new(row.with(&self.config.deliver.options), status));
             };
             self.store.each(add).await?;
+            problems.extend(of_empty_list(self.store.awaiting_public_types().await?).map(|problem| problem.line()));
             let none = all.is_empty().then_some(
-                "there are no targets; add one: INSERT INTO waljet.target (name, url) VALUES ('acme', \
-                 'https://acme.example/hooks')",
+                "there are no targets; add one: INSERT INTO waljet.target (name, tenant_id, url) VALUES ('acme', \
+                 'acme', 'https://acme.example/hooks')",
             );
             Ok(OperationOutcome::of(all).remarks(none).remarks(problems).remarks(self.no_deliverer_remark().await?))
         })
@@ -217,11 +221,11 @@ impl<'a> TargetOperations<'a> {
                     command(format!("dead-letters list {}", shell_option("--target", name)))
                 )
             });
-            let problem = of_patterns(&row).map(|problem| problem.line());
+            let problems = of_patterns(&row).into_iter().chain(of_empty_list(row.awaits_public_types().into()));
             let outcome =
                 OperationOutcome::of(TargetDetails { target: TargetReport::new(row, status), attempts, more_attempts })
                     .remarks(more)
-                    .remarks(problem);
+                    .remarks(problems.map(|problem| problem.line()));
             Ok(outcome.remarks(unread).remarks(dead).remarks(self.no_deliverer_remark().await?))
         })
     }

@@ -115,6 +115,7 @@ pub static WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0035_unusual_target_types",
     "0038_journaled_head",
     "0043_target_attempts",
+    "0055_public_event_types",
 ]};
 
 /// The table and the functions of timers.

@@ -45,6 +45,8 @@ def pay(tx: Transaction, order_id: str) -> None:
 
 
 def subscribe(tx: Transaction, customer: str, url: str) -> None:
+    # A real service lists its public types in a migration.
+    tx.execute("INSERT INTO waljet.public_event_type (pattern) VALUES ('order.shipped') ON CONFLICT DO NOTHING")
     tx.execute("INSERT INTO waljet.target (name, url, events) VALUES (%s, %s, '{order.shipped}')", [customer, url])
 
 

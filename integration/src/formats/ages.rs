@@ -97,7 +97,8 @@ impl Shop {
     }
 
     async fn add_target(&self, name: &str, is_paused: bool) -> Result<()> {
-        let sql = "INSERT INTO waljet.target (name, url, paused) VALUES ($1, $2, $3)";
+        let sql =
+            "INSERT INTO waljet.target (private_types, all_tenants, name, url, paused) VALUES (true, true, $1, $2, $3)";
         Ok(_ = self.client.execute(sql, &[&name, &self.receiver.url(name), &is_paused]).await?)
     }
 }

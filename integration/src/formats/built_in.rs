@@ -83,7 +83,7 @@ impl Shop {
     pub(super) async fn pass_over_events(&mut self, rig: &Rig) -> Result<()> {
         let sql = format!(
             "CREATE TABLE effect (n bigserial, event_id text);
-            INSERT INTO waljet.target (name, url, events) VALUES ('acme', '{}', '{{order.changed}}');
+            INSERT INTO waljet.target (private_types, all_tenants, name, url, events) VALUES (true, true, 'acme', '{}', '{{order.changed}}');
             INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
             SELECT 'order', kind, kind, jsonb_build_object('version', n)
             FROM (VALUES ('paid', {PAID}), ('sent', 3)) late (kind, count), generate_series(1, count) n

@@ -196,8 +196,9 @@ impl Shop {
         }
         let sql = format!(
             "CREATE TABLE effect (n bigserial, event_id text, first_time boolean);
-             INSERT INTO waljet.target (name, url, paused, signature, body)
-             VALUES ('acme', '{0}acme', false, 'hmac', 'envelope'), ('paused', '{0}paused', true, 'ed25519', 'raw');
+             INSERT INTO waljet.target (private_types, all_tenants, name, url, paused, signature, body)
+             VALUES (true, true, 'acme', '{0}acme', false, 'hmac', 'envelope'),
+                (true, true, 'paused', '{0}paused', true, 'ed25519', 'raw');
              UPDATE waljet.target SET secret_version = 2 WHERE name = 'acme'",
             self.receiver.url("")
         );

@@ -1,11 +1,11 @@
-//! Servers, a relay, a deliverer and a receiver. Each target has its name as path and as tenant.
+//! Servers, a relay, a deliverer and a receiver. Each target has its name as path and as tenant, and all types are public.
 
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{LIMIT, newest};
+use waljet_integration::{LIMIT, newest, sql_on};
 use waljet_testbed::{HttpResponse, PortLease, Program, Received, Receiver, Reply, Rig, connect, http_get, wait_for};
 
 pub(crate) const OK: Reply = Reply::Status(200);
@@ -52,6 +52,7 @@ impl World {
             rig.set(key, value)?;
         }
         rig.up().await?;
+        sql_on(&rig, "INSERT INTO waljet.public_event_type VALUES ('*')").await?;
         let world = Self { deliverer: rig.deliverer(&[], &[])?, rig, receiver, endpoint, admin };
         world.logs("\"delivering\"").await?;
         for name in targets {

@@ -59,6 +59,8 @@ async fn wait_follows_handlers_timers_retries_and_webhooks_and_a_reset_leaves_no
         receiver.url("acme")
     );
     project.sql(&format!("CREATE TABLE invoice (o text); {target}")).await?;
+    // The target gets nothing after the reset unless this stays.
+    project.sql("INSERT INTO waljet.public_event_type VALUES ('order.*')").await?;
     project.sql("SELECT waljet.add_consumer('billing', '{order.*}')").await?;
 
     project.sql(FIXED).await?;

@@ -8,7 +8,7 @@ use crate::common::world::{NO_RETRY, OK, World, numbers};
 #[tokio::test(flavor = "multi_thread")]
 async fn tries_are_counted_across_crashes_and_other_targets_get_nothing_again() -> Result<()> {
     let mut world = World::start(NO_RETRY, &["a", "b"]).await?;
-    world.update("tenant_id = NULL").await?;
+    world.update("tenant_id = NULL, all_tenants = true").await?;
     world.reply(|request| if request.path() == "a" && request.number("n") == 1 { Reply::Status(400) } else { OK });
     world.commit("a", 1..=1, "n").await?;
     for tries in 1..=4 {

@@ -129,7 +129,8 @@ async fn a_logical_subscriber_gets_the_targets_as_they_are() -> Result<()> {
     let changes = "INSERT INTO waljet.target (name, url) VALUES ('a', 'http://127.0.0.1/');
         UPDATE waljet.target SET secret_version = 2";
     sql_on(&old, changes).await?;
-    let arrived = "SELECT count(*) = 2 FROM waljet.target_change, waljet.target WHERE previous_version = 1";
+    let arrived = "SELECT count(*) = 3 AND to_regproc('waljet.webhooks_uses_restricted_targets') IS NOT NULL
+        FROM waljet.target_change, waljet.target WHERE previous_version = 1";
     wait_for("the changes", LIMIT, async || is_true(&new, arrived).await).await.map(drop)
 }
 

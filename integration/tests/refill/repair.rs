@@ -151,7 +151,7 @@ async fn repairs_a_restore(polls: bool, loses_target: bool) -> Result<()> {
         if loses_target {
             sql_on(
                 &shop.rig,
-                "INSERT INTO waljet.target (name, url, paused) SELECT 'new', url, true FROM waljet.target",
+                "INSERT INTO waljet.target (private_types, all_tenants, name, url, paused) SELECT true, true, 'new', url, true FROM waljet.target",
             )
             .await?;
         }

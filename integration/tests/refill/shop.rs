@@ -72,7 +72,10 @@ impl Shop {
             got.lock().unwrap().push((request.number("order") as i32, request.number("version") as i32));
             Reply::Status(200)
         })?;
-        let target = format!("INSERT INTO waljet.target (name, url) VALUES ('acme', '{}')", receiver.url("acme"));
+        let target = format!(
+            "INSERT INTO waljet.target (private_types, all_tenants, name, url) VALUES (true, true, 'acme', '{}')",
+            receiver.url("acme")
+        );
         let mut shop = Self { rig, webhooks, _receiver: receiver };
         shop.init().await?;
         let for_workers = ["init", "--consumer", "--grant-to", "shop", "--dispatcher", "waljet"];

@@ -48,6 +48,7 @@ impl Shop {
         })?;
         let target =
             "INSERT INTO waljet.target (name, url, tenant_id, events) VALUES ('acme', $1, 'Łódź', '{order.paid}')";
+        sql_on(&rig, "INSERT INTO waljet.public_event_type VALUES ('order.*')").await?;
         connect(&url(&rig, "shop")).await?.execute(target, &[&receiver.url("acme")]).await?;
         Ok(Self { rig, is_repaired, _receiver: receiver })
     }

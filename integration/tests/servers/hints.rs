@@ -6,7 +6,7 @@ use waljet_integration::{LIMIT, newest, sql_on, stored, until_true};
 use super::{EVENT, says, shell};
 use crate::pages::prints;
 
-const TARGET: &str = "INSERT INTO waljet.target (name, url, paused) VALUES ('acme', 'https://acme.example/', true)";
+const TARGET: &str = "INSERT INTO waljet.target (private_types, all_tenants, name, url, paused) VALUES (true, true, 'acme', 'https://acme.example/', true)";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_repair_of_a_lost_slot_fits_run_and_serve() -> Result<()> {

@@ -102,7 +102,7 @@ impl Shop {
         rig.ready().await.with_context(|| self.processes[0].log())?;
         let readers = format!(
             "SELECT waljet.add_consumer('mail', '{{user.created}}');
-            INSERT INTO waljet.target (name, url, events) VALUES ('acme', 'https://127.0.0.1:{port}', '{{user.created}}');
+            INSERT INTO waljet.target (private_types, all_tenants, name, url, events) VALUES (true, true, 'acme', 'https://127.0.0.1:{port}', '{{user.created}}');
             SELECT waljet.schedule('order.overdue', '1', now() + interval '1 day')"
         );
         sql_on(rig, &readers).await?;

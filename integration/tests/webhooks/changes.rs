@@ -73,7 +73,9 @@ async fn a_catch_up_gives_a_target_only_the_events_after_its_row() -> Result<()>
     world.stop()?;
     world.sql(&paid(1)).await?;
     let url = world.receiver.url("a");
-    world.sql(&format!("INSERT INTO waljet.target (name, url) VALUES ('a', '{url}'); {}", paid(2))).await?;
+    world
+        .sql(&format!("INSERT INTO waljet.target (all_tenants, name, url) VALUES (true, 'a', '{url}'); {}", paid(2)))
+        .await?;
     world.rig.settle(LIMIT).await?;
     world.rig.relay()?.terminate(LIMIT)?;
     broker(&world.rig).await?.delete_stream(STREAM).await?;

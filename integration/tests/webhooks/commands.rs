@@ -75,7 +75,7 @@ async fn a_dead_letter_can_be_discarded_while_no_deliverer_runs() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn resend_repeats_the_events_of_one_target_since_a_time_with_their_ids() -> Result<()> {
     let world = World::start(&[], &["a", "b"]).await?;
-    world.update("tenant_id = NULL").await?;
+    world.update("tenant_id = NULL, all_tenants = true").await?;
     world.commit("a", 1..=2, "1").await?;
     world.delivered("a", 2).await?;
     let since = server_time(&connect(&world.rig.postgres.url()).await?).await?;

@@ -55,7 +55,10 @@ async fn the_pages_work_with_the_documented_privileges_and_the_reference_library
         + &section(OPERATOR, "The master key")?
         + &section(OPERATOR, "Dead letters")?;
     let blocks = blocks(&pages);
-    run_sql(&shop, blocks[0].1).await?;
+    world.sql("DELETE FROM waljet.public_event_type").await?;
+    for (_, code) in &blocks[..2] {
+        run_sql(&shop, code).await?;
+    }
     world.attempts("acme", 1).await?;
     let request = &world.requests("acme")[0];
     ensure!(is_signed(request, &world.waljet("targets secret acme").await?)?);
@@ -64,7 +67,7 @@ async fn the_pages_work_with_the_documented_privileges_and_the_reference_library
             && request.body.ends_with(br#"Z","data":{"total": 99.5}}"#)
     );
     world.until("(SELECT state = 'delivered' AND event_type = 'order.created' FROM waljet.target_delivery WHERE target = 'acme')").await?;
-    for (language, code) in &blocks[1..] {
+    for (language, code) in &blocks[2..] {
         match *language {
             "sql" => run_sql(&shop, code).await?,
             "sh" => commands(code).iter().try_for_each(|command| terminal.run(command).map(drop))?,

@@ -65,7 +65,9 @@ async fn a_low_limit_of_open_files_makes_no_request_fail() -> Result<()> {
     world.reply(|_| Reply::Late(Duration::from_millis(200)));
     let url = world.receiver.url("a");
     world
-        .sql(&format!("INSERT INTO waljet.target (name, url) SELECT n, '{url}' FROM generate_series(1, 200) n"))
+        .sql(&format!(
+            "INSERT INTO waljet.target (all_tenants, name, url) SELECT true, n, '{url}' FROM generate_series(1, 200) n"
+        ))
         .await?;
     world.commit("a", 1..=1, "n").await?;
     let mut options = world.rig.program_options(&["deliver"]);

@@ -8,6 +8,7 @@ mod connections;
 mod crashes;
 mod customers;
 mod examples;
+mod exposure;
 mod failures;
 mod files;
 mod limits;

@@ -10,7 +10,7 @@ use super::world::World;
 /// Removes the tables, sequences and functions of webhooks.
 pub(super) const DROP_WEBHOOKS: &str = "DO $$ DECLARE object text; BEGIN
     FOR object IN SELECT 'TABLE IF EXISTS waljet.' || tablename FROM pg_tables
-            WHERE schemaname = 'waljet' AND (tablename LIKE 'target%' OR tablename = 'delivery')
+            WHERE schemaname = 'waljet' AND (tablename LIKE 'target%' OR tablename IN ('delivery', 'public_event_type'))
         UNION ALL SELECT 'FUNCTION IF EXISTS waljet.' || proname FROM pg_proc
             WHERE pronamespace = 'waljet'::regnamespace AND proname ~ 'target|webhooks|is_subscribed'
     LOOP EXECUTE 'DROP ' || object || ' CASCADE'; END LOOP; END $$;

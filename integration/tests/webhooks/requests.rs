@@ -12,7 +12,7 @@ async fn the_payload_is_signed_and_sent_byte_for_byte_with_its_length() -> Resul
     rig.init().await?;
     sql_on(&rig, "ALTER TABLE outbox ALTER payload TYPE json").await?;
     let world = World::on(rig, &[], &["a", "raw"]).await?;
-    world.update("tenant_id = NULL, body = CASE name WHEN 'raw' THEN 'raw' ELSE body END").await?;
+    world.update("tenant_id = NULL, all_tenants = true, body = CASE name WHEN 'raw' THEN 'raw' ELSE body END").await?;
     let payload = format!("{{\"z\":  1.0, \"a\": \"\u{e9}\\u00e9{}\" }}", "x".repeat(300_000));
     world.sql(&format!("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '1', 'paid', '{payload}'), ('order', '1', 'paid', NULL)")).await?;
     for name in ["a", "raw"] {

@@ -43,7 +43,7 @@ impl World {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_route_needs_the_token_and_the_tenant_and_a_standby_answers_as_described() -> Result<()> {
     let mut world = World::start(&[], &["a", "none"]).await?;
-    world.sql("UPDATE waljet.target SET tenant_id = NULL WHERE name = 'none'").await?;
+    world.sql("UPDATE waljet.target SET tenant_id = NULL, all_tenants = true WHERE name = 'none'").await?;
     world.configure(&world.receiver.url("own"), "order = 'none'").await?;
     world.commit("a", 1..=1, "n").await?;
     world.attempts("a", 1).await?;

@@ -30,6 +30,7 @@ async fn a_customer_adds_tests_and_repairs_its_endpoint_and_reaches_no_other() -
     let mut rig = newest().await?;
     rig.set_raw("deliver.log_successes", "true")?;
     let (world, port) = (World::on(rig, &[("deliver.token", TOKEN)], &["globex"]).await?, PortLease::take()?);
+    world.sql("UPDATE waljet.public_event_type SET pattern = 'order.*'").await?;
     let deliverer = format!("http://127.0.0.1:{}", world.admin.port());
     let env = [("TENANT", "acme"), ("DELIVER_URL", &deliverer), ("DELIVER_TOKEN", TOKEN)];
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/webhooks/settings.py");
@@ -41,7 +42,10 @@ async fn a_customer_adds_tests_and_repairs_its_endpoint_and_reaches_no_other() -
     wait_for("the form", LIMIT, async || browser.run(is_there).await.is_ok_and(|found| found == true)).await?;
 
     ensure!(press(browser, "Add", &[("url", "https://127.0.0.1:port/")]).await?.contains("expected port 443"));
-    press(browser, "Add", &[("url", &world.receiver.url("acme")), ("events", "order.*")]).await?;
+    let url = world.receiver.url("acme");
+    ensure!(press(browser, "Add", &[("url", &url), ("events", "*")]).await?.contains("Choose from the event types"));
+    press(browser, "Add", &[("url", &url)]).await?;
+    world.until("(SELECT events = '{order.*}' FROM waljet.target WHERE tenant_id = 'acme')").await?;
     press(browser, "Set Authorization", &[("value", "Bearer hunter2-of-acme")]).await?;
     world.reply(|request| Reply::with(200, "x: y", &format!("<b>thanks</b> {}", request.header("authorization"))));
     assert_eq!(press(browser, "Test", &[]).await?, "Test: 200 <b>thanks</b> ***");

@@ -25,7 +25,9 @@ async fn an_operator_follows_events_with_any_ids_and_sees_all_but_the_hidden_val
     let answer = format!(r#"{{"password": "{SECRET}", "why": "the password is old", "n": {NUMBER}}}"#);
     world.reply(move |_| Reply::with(422, "content-type: application/json", &answer));
     let (url, first) = (world.receiver.url("acme"), long_id());
-    let target = format!("INSERT INTO waljet.target (name, url, final_statuses) VALUES ('acme', '{url}', '{{422}}')");
+    let target = format!(
+        "INSERT INTO waljet.target (all_tenants, name, url, final_statuses) VALUES (true, 'acme', '{url}', '{{422}}')"
+    );
     world.sql(&format!("ALTER TABLE outbox ALTER id TYPE text; {target}")).await?;
     let events = format!(
         r#"INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, tenant_id, payload)

@@ -126,7 +126,7 @@ async fn a_target_of_the_configuration_follows_its_files_and_its_events_wait_whi
 async fn messages_of_other_publishers_and_replays_are_not_delivered_unless_a_replay_is_named() -> Result<()> {
     let world = World::start(&[("deliver.replays", "wanted"), ("publisher.mode", "lanes")], &["a"]).await?;
     edit_stream(&world.rig.nats.url(), |config| config.subjects.push("other".into())).await?;
-    world.update("tenant_id = NULL, paused = true").await?;
+    world.update("tenant_id = NULL, all_tenants = true, paused = true").await?;
     for number in 1..=3 {
         world.commit("a", number..=number, "1").await?;
         broker(&world.rig).await?.publish("other", "{}".into()).await?.await?;
@@ -202,7 +202,7 @@ async fn a_database_in_latin1_that_is_read_only_by_default_stores_any_event() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_corrected_row_nor_a_header_gives_a_target_the_events_of_another_tenant() -> Result<()> {
     let world = World::start(NO_RETRY, &["a"]).await?;
-    world.update("tenant_id = NULL").await?;
+    world.update("tenant_id = NULL, all_tenants = true").await?;
     world.reply_first([Reply::Status(500)]);
     world.commit("b", 1..=3, "1").await?;
     world.has("a", "state = 'failing' AND waiting = 3").await?;
@@ -237,7 +237,7 @@ async fn events_that_expire_before_the_first_deliverer_starts_are_reported() -> 
     let mut rig = newest().await?;
     rig.allow_webhooks()?;
     rig.up().await?;
-    sql_on(&rig, "INSERT INTO waljet.target (name, url, paused) VALUES ('a', 'http://127.0.0.1/', true)").await?;
+    sql_on(&rig, "INSERT INTO waljet.target (private_types, all_tenants, name, url, paused) VALUES (true, true, 'a', 'http://127.0.0.1/', true)").await?;
     insert(&rig, 1..=5).await?;
     rig.settle(LIMIT).await?;
     broker(&rig).await?.get_stream(STREAM).await?.purge().keep(2).await?;

@@ -97,6 +97,7 @@ async fn serves_a_whole_service(mut rig: Rig, worker_inbox: &str) -> Result<()> 
         Reply::Status(200)
     })?;
     let shop = connect(&url(&rig, "shop")).await?;
+    shop.batch_execute("INSERT INTO waljet.public_event_type VALUES ('*')").await?;
     shop.execute("INSERT INTO waljet.target (name, url) VALUES ('acme', $1)", &[&receiver.url("acme")]).await?;
     let set = "SELECT waljet.schedule('order.overdue', $1, now() + $2::text::interval)::text";
     shop.query_one(set, &[&"paid", &"1 hour"]).await?;

@@ -159,7 +159,10 @@ const HAS_STEADY_RATE: &str = "import('./way.js').then(({ way }) => {
 async fn the_page_of_a_healthy_shop_is_green() -> Result<()> {
     let shop = shop().await?;
     let receiver = Receiver::start(|_| Reply::Status(200))?;
-    let target = format!("INSERT INTO waljet.target (name, url) VALUES ('acme', '{}')", receiver.url("hook"));
+    let target = format!(
+        "INSERT INTO waljet.target (private_types, all_tenants, name, url) VALUES (true, true, 'acme', '{}')",
+        receiver.url("hook")
+    );
     sql_on(&shop.rig, &target).await?;
     let _deliverer = shop.rig.deliverer(&[], &[])?;
     let worker = async |name: &str, pattern: &str| {

@@ -74,7 +74,7 @@ async fn what_a_role_may_not_read_names_its_grant_and_is_not_green() -> Result<(
     as_owner(&rig, "init --consumer --dispatcher dispatcher").await?;
     as_owner(&rig, "init --deliver --grant-to deliverer").await?;
     let _dispatcher = dispatcher(&rig, "off")?;
-    sql_on(&rig, "INSERT INTO waljet.target (name, url, paused) VALUES ('acme', 'https://acme.example', true)").await?;
+    sql_on(&rig, "INSERT INTO waljet.target (private_types, all_tenants, name, url, paused) VALUES (true, true, 'acme', 'https://acme.example', true)").await?;
     insert(&rig, 1..=1).await?;
     rig.settle(LIMIT).await?;
     let admin = connect(&rig.postgres.url()).await?;

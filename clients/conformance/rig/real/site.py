@@ -66,6 +66,7 @@ class Site:
     def _open(self, pause_of_writers: float) -> None:
         self.wait_until_ready()
         self.processes[-1].wait_until("to declare its types", lambda: len(self.sql("TABLE waljet.consumer_type")) == 3)
+        self.sql("INSERT INTO waljet.public_event_type VALUES ('order.*')")
         self.sql("INSERT INTO waljet.target (name, url, events) VALUES ('acme', %s, '{order.*}')", self.target.url)
         self.sql("SELECT publish('order.changed', aggregate) FROM disputed")
         self.writers = Writers(self._url_of_primary, SEED, pause_of_writers)

@@ -92,6 +92,7 @@ class Service:
         else:
             self._target = self._cleanup.enter_context(Target())
             self._cleanup.callback(self._target.shutdown)
+            self.sql("INSERT INTO waljet.public_event_type VALUES ('*')")
             self.sql("INSERT INTO waljet.target (name, url) VALUES ('partner', %s)", self._target.url)
             self.worker = self.spawn("worker", sys.executable, Path(__file__).with_name("worker.py"), *self.types)
             declared = "TABLE waljet.consumer_type"

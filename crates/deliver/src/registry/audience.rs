@@ -1,4 +1,4 @@
-//! An *audience*: the webhook targets of one tenant (or the targets for all tenants), with a cache of which ones match
+//! An *audience*: the webhook targets of one tenant (or those without a tenant), with a cache of which ones match
 //! each event type.
 
 use std::collections::HashMap;
@@ -62,5 +62,6 @@ impl Audience {
 
 /// Returns the number of a target's patterns, at least 1. A long pattern counts as several.
 fn weight(endpoint: &Endpoint) -> usize {
-    endpoint.row.options.events.iter().map(|pattern| 1 + pattern.len() / 32).sum::<usize>().max(1)
+    let patterns = endpoint.row.options.events.iter().chain(endpoint.row.public_types.as_deref().unwrap_or_default());
+    patterns.map(|pattern| 1 + pattern.len() / 32).sum::<usize>().max(1)
 }

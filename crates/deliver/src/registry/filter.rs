@@ -1,5 +1,5 @@
-//! Decides whether an event matches a target (a webhook endpoint): by tenant, type, schema version, and the time at
-//! which the target was created.
+//! Decides whether an event matches a target (a webhook endpoint): by tenant, type, whether that type is public,
+//! schema version, and the time at which the target was created.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -19,16 +19,20 @@ const MATCHED_END_BYTES: usize = 256;
 impl TargetRow {
     /// Returns whether the target's tenant, types and versions match an event.
     pub(crate) fn wants(&self, event: &Event) -> bool {
-        self.wants_tenant(event) && self.wants_version(event) && self.wants_type(&event.full_type())
+        self.wants_tenant(event.tenant_id().as_deref())
+            && self.wants_version(event)
+            && self.wants_type(&event.full_type())
     }
 
     /// Returns why an event does not match the target, or `None` if it matches.
     #[must_use]
     pub fn mismatch(&self, event: &Event, stored_at: Time) -> Option<Mismatch> {
-        if !self.wants_tenant(event) {
+        if !self.wants_tenant(event.tenant_id().as_deref()) {
             Some(Mismatch::Tenant)
-        } else if !self.wants_type(&event.full_type()) {
+        } else if !matches_any(&self.options.events, &event.full_type()) {
             Some(Mismatch::Type)
+        } else if !self.may_see_type(&event.full_type()) {
+            Some(Mismatch::Private)
         } else if !self.wants_version(event) {
             Some(Mismatch::Version)
         } else {
@@ -36,18 +40,19 @@ impl TargetRow {
         }
     }
 
-    fn wants_tenant(&self, event: &Event) -> bool {
-        let tenant = self.options.tenant_id.as_deref();
-        tenant.is_none() || tenant == event.tenant_id().as_deref()
+    pub(super) fn wants_tenant(&self, tenant: Option<&str>) -> bool {
+        let own = self.options.tenant_id.as_deref();
+        own == tenant || own.is_none() && self.options.all_tenants
     }
 
     pub(super) fn wants_type(&self, event_type: &str) -> bool {
-        let ends = ends(event_type);
-        self.options.events.iter().any(|pattern| {
-            // `ends` is owned only if the type was shortened. That form is for patterns with two or more wildcards.
-            let is_cut = matches!(ends, Cow::Owned(_)) && pattern.matches('*').nth(1).is_some();
-            waljet_pipeline::matches_pattern(pattern, if is_cut { &ends } else { event_type })
-        })
+        matches_any(&self.options.events, event_type) && self.may_see_type(event_type)
+    }
+
+    /// While no type is public, any type may become so. The target then gets no requests, and keeps its place in the
+    /// stream. The first list selects its events again.
+    fn may_see_type(&self, event_type: &str) -> bool {
+        self.public_types.as_deref().is_none_or(|public| public.is_empty() || matches_any(public, event_type))
     }
 
     pub(super) fn wants_version(&self, event: &Event) -> bool {
@@ -95,6 +100,15 @@ fn time_in(event: &Event, header: &str) -> Option<Time> {
     Some(Time(headers::parse_commit_time(&event.header(header)?)?.0))
 }
 
+fn matches_any(patterns: &[String], event_type: &str) -> bool {
+    let ends = ends(event_type);
+    patterns.iter().any(|pattern| {
+        // `ends` is owned only if the type was shortened. That form is for patterns with two or more wildcards.
+        let is_cut = matches!(ends, Cow::Owned(_)) && pattern.matches('*').nth(1).is_some();
+        waljet_pipeline::matches_pattern(pattern, if is_cut { &ends } else { event_type })
+    })
+}
+
 /// Returns a type, without its middle if it is very long.
 fn ends(event_type: &str) -> Cow<'_, str> {
     let bytes = event_type.as_bytes();
@@ -119,6 +133,7 @@ mod tests {
             "id": 1, "name": "a", "events": ["*"], "order": "none", "concurrency": 1, "body": "raw",
             "signature": "hmac", "paused": false, "configured": false, "secret_version": 1, "start_after": 0,
             "created_at": "2026-12-01T12:00:00Z", "created_position": 4096, "created_xmin": 700,
+            "private_types": true, "all_tenants": true,
         });
         row.as_object_mut().unwrap().extend(columns.as_object().unwrap().clone());
         serde_json::from_value(row).unwrap()

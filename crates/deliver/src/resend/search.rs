@@ -48,6 +48,7 @@ impl EventSearch {
         let is_wanted = has_id
             && event.header(MARKER_REASON).is_none()
             && event.replay().is_none_or(|run| self.replays.iter().any(|accepted| *accepted == *run))
+            && !self.target.awaits_public_types()
             && self.target.mismatch(event, stored_at).is_none();
         is_wanted.then(|| WebhookMessage::new(event, (sequence, stored_at), &MemoryGauge::default()).summary.clone())
     }

@@ -131,6 +131,11 @@ impl<B: Clone> Scheduler<B> {
         self.targets.insert(id, Box::new(slot));
     }
 
+    /// Records whether a target has missed events because it has no tenant.
+    pub(crate) fn set_passed_over_tenants(&mut self, id: TargetId, has_missed: bool) {
+        self.update(id, |target, _| target.passed_over_tenants = has_missed);
+    }
+
     /// Removes a target with its events.
     pub(crate) fn remove_target(&mut self, id: TargetId) {
         // First make the target empty and paused, which removes it from all queues and totals.

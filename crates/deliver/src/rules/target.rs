@@ -85,6 +85,7 @@ pub(crate) struct TargetRecord {
     /// Whether the target accepts no more events, because too many have failed, or because it
     /// [overflows](TargetState::overflows).
     blocked: bool,
+    passed_over_tenants: bool,
     #[serde(flatten)]
     pub(super) health: CircuitBreaker,
 }
@@ -118,6 +119,8 @@ pub(super) struct TargetState<B> {
     pub(super) health: CircuitBreaker,
     /// The number of the target's events that were removed from the stream before they were delivered.
     expired: u64,
+    /// Whether the target has missed an event only because it has no tenant. This is kept only to be reported.
+    pub(super) passed_over_tenants: bool,
     in_flight: u32,
     concurrency: ConcurrencyLimiter,
     rate_limiter: AdaptiveRateLimiter,
@@ -147,6 +150,7 @@ impl<B: Clone> TargetState<B> {
             displaced: BTreeSet::new(),
             health: record.map(|record| record.health.restored()).unwrap_or_default(),
             expired: record.map_or(0, |record| record.expired),
+            passed_over_tenants: record.is_some_and(|record| record.passed_over_tenants),
             in_flight: 0,
             concurrency: ConcurrencyLimiter::new(),
             rate_limiter: AdaptiveRateLimiter::new(),
@@ -166,6 +170,7 @@ impl<B: Clone> TargetState<B> {
             filter: self.policy.filter,
             expired: self.expired,
             blocked: self.is_blocked(shared) || self.overflows(shared),
+            passed_over_tenants: self.passed_over_tenants,
             health: self.health.to_save(),
         }
     }

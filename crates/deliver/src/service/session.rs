@@ -71,6 +71,8 @@ pub(super) struct OwnerSession {
     applied: Vec<i64>,
     /// Whether the next save has to note that events are lost.
     has_loss: bool,
+    /// Whether the log says that targets wait for a public event type.
+    has_logged_empty_list: bool,
     maintenance: Maintenance,
     /// The last report, and when the next one is due.
     reported: (DelivererState, Instant),
@@ -127,6 +129,7 @@ impl OwnerSession {
             recent: Recent::default(),
             applied: Vec::new(),
             has_loss: false,
+            has_logged_empty_list: false,
             reported: (DelivererState::Delivering, taken),
         };
         session.restore(database, &lease).await?;
@@ -188,7 +191,7 @@ impl OwnerSession {
             && let Some(request) = self.scheduler.start_next_request()
         {
             // Looked up for each try, so that a retry uses the current URL and secret.
-            match self.registry.get(request.target) {
+            match self.registry.get(request.target).filter(|endpoint| !endpoint.row.awaits_public_types()) {
                 Some(endpoint) => drop(self.requests.spawn(self.sender.clone().send(endpoint.clone(), request))),
                 None => self.scheduler.finish_request(&request, RequestOutcome::NotSent),
             }
@@ -234,6 +237,9 @@ impl OwnerSession {
         // This sets `has_loss`. It must be in the same save as the position that has passed the lost events, or a crash
         // in between would hide the loss.
         self.take_notices();
+        for id in self.registry.take_passed_over() {
+            self.scheduler.set_passed_over_tenants(id, true);
+        }
         let (number, has_loss) = (self.saver.next_number(), std::mem::take(&mut self.has_loss));
         let (changes, recent, applied) =
             (self.scheduler.take_changes(), self.recent.take(), std::mem::take(&mut self.applied));

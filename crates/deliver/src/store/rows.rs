@@ -1,12 +1,13 @@
 //! The rows that the owner (the deliverer with the lease) reads: all targets (webhook endpoints) and unfinished events
 //! at startup, and afterwards the changes to targets.
 //!
-//! `waljet.target_change` is a queue. It gets a row whenever a target is changed, or an operator gives an instruction
-//! such as a retry. The owner polls it, applies each row, and deletes the applied rows with its next write of progress.
+//! `waljet.target_change` is a queue. It gets a row whenever a target or the list of public event types is changed, or
+//! an operator gives an instruction such as a retry. The owner polls it, applies each row, and deletes the applied rows
+//! with its next write of progress.
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use waljet_event::{InvalidPattern, check_pattern};
 use waljet_fault::Fault;
 use waljet_postgres::sql::array_literal;
@@ -37,7 +38,10 @@ impl ResentEvent {
 pub(crate) const PAGE: usize = 1000;
 
 /// The query for [`TargetRow`].
-pub(super) const TARGETS: &str = "SELECT *, created_lsn - '0/0' AS created_position FROM waljet.target";
+pub(super) const TARGETS: &str = "SELECT *, created_lsn - '0/0' AS created_position,
+        CASE WHEN NOT configured AND NOT private_types
+            THEN ARRAY(SELECT pattern FROM waljet.public_event_type ORDER BY 1) END AS public_types
+    FROM waljet.target";
 
 /// The advisory lock that a transaction holds while it commits a change of a target.
 const COMMIT_LOCK: i64 = 6_075_997_274_842_942_538;
@@ -52,6 +56,9 @@ pub struct TargetRow {
     /// The target's settings.
     #[serde(flatten)]
     pub options: TargetOptions,
+    /// The patterns of `waljet.public_event_type`, if the target is limited to them.
+    #[serde(default, deserialize_with = "shared")]
+    pub(crate) public_types: Option<Arc<[String]>>,
     /// Whether the target is paused, so that its events wait.
     pub paused: bool,
     /// Whether the target's settings are in the configuration file.
@@ -73,7 +80,17 @@ pub struct TargetRow {
     pub(crate) start_after: Sequence,
 }
 
+fn shared<'de, D: Deserializer<'de>>(patterns: D) -> Result<Option<Arc<[String]>>, D::Error> {
+    Ok(Option::<Vec<String>>::deserialize(patterns)?.map(Arc::from))
+}
+
 impl TargetRow {
+    /// Returns whether the target's events wait because no type is public.
+    #[must_use]
+    pub fn awaits_public_types(&self) -> bool {
+        self.public_types.as_ref().is_some_and(|patterns| patterns.is_empty())
+    }
+
     /// Returns the target's first pattern that looks like a mistake. An invalid pattern can get in through a
     /// backup, or be stored from before release 0.4.0.
     #[must_use]
@@ -88,10 +105,15 @@ impl TargetRow {
         if self.configured {
             self.options = match options.targets.iter().find(|target| target.name == self.name) {
                 Some(target) => target.options.clone(),
-                None => {
-                    let events = vec!["*".to_owned()];
-                    TargetOptions { url: None, events, tenant_id: None, schema_versions: None, ..self.options }
-                }
+                None => TargetOptions {
+                    url: None,
+                    events: vec!["*".to_owned()],
+                    private_types: true,
+                    tenant_id: None,
+                    all_tenants: true,
+                    schema_versions: None,
+                    ..self.options
+                },
             };
         }
         self
@@ -118,6 +140,9 @@ pub(crate) struct TargetChange {
     event: Option<ResentEvent>,
     /// The target as it is now; `None` if it was deleted.
     pub(crate) current: Option<TargetRow>,
+    /// The public event types as they are now, if the change concerns them and not one target.
+    #[serde(default, deserialize_with = "shared")]
+    pub(crate) public_types: Option<Arc<[String]>>,
 }
 
 impl TargetChange {
@@ -207,13 +232,15 @@ impl WebhookDatabase {
     pub(super) async fn changes(&self, applied: &[i64]) -> Result<Vec<TargetChange>, Fault> {
         let query = format!(
             "SELECT c.*, c.xmin::text::bigint AS xid,
-                (SELECT to_json(t) FROM ({TARGETS}) t WHERE id = c.target) AS current
+                (SELECT to_json(t) FROM ({TARGETS}) t WHERE id = c.target) AS current,
+                CASE WHEN c.target = 0
+                    THEN ARRAY(SELECT pattern FROM waljet.public_event_type ORDER BY 1) END AS public_types
             FROM waljet.target_change c WHERE number <> ALL ({}) ORDER BY number LIMIT {PAGE}",
             numbers(applied.iter().copied())
         );
         let read = || self.select::<TargetChange>("read the changes of targets", &query);
         let changes = read().await?;
-        if changes.iter().all(|change| change.current.is_some()) {
+        if changes.iter().all(|change| change.current.is_some() || change.public_types.is_some()) {
             return Ok(changes);
         }
         // A missing target looks deleted, and would lose its events. But a new row-level security policy may only hide

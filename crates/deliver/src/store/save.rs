@@ -35,7 +35,8 @@ const STATE: UpsertTable = UpsertTable {
     conflict: "(target)",
     fixed: "target",
     changing: "behind, filter, blocked, expired, delivered, failed, failures_in_a_row, probes, failing_since, \
-               not_before, last_success_at, last_failure_at, last_reason, last_status, pause_cause",
+               not_before, last_success_at, last_failure_at, last_reason, last_status, pause_cause, \
+               passed_over_tenants",
     also: "",
 };
 const EVENT: UpsertTable = UpsertTable {

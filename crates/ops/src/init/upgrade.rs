@@ -8,10 +8,11 @@ use waljet_fault::{Action, Fault};
 use waljet_job::{Exit, Failure};
 use waljet_postgres::error::{SCHEMA_OLDER, SUBSCRIBER};
 use waljet_postgres::{ConnectOptions, outdated_parts, upgrade_part};
-use waljet_schema::{Part, RELAY};
+use waljet_schema::{Part, RELAY, WEBHOOKS};
 
 use super::StepReporter;
 use crate::admission::objection;
+use crate::targets::exempt_targets;
 
 /// Upgrades the schema for the command `waljet init`, unless the database may be somebody else's.
 ///
@@ -37,7 +38,11 @@ pub async fn upgrade_own_database(config: &Config, reporter: &dyn StepReporter) 
 ///
 /// A temporary fault if this process cannot upgrade the relay's part, without which no component runs.
 pub async fn upgrade(database: &ConnectOptions, reporter: &dyn StepReporter) -> Result<(), Failure> {
-    let upgraded = upgrade_parts(database, &outdated_parts(database).await?, reporter).await;
+    let parts = outdated_parts(database).await?;
+    let upgraded = upgrade_parts(database, &parts, reporter).await;
+    if parts.iter().any(|part| part.name == WEBHOOKS.name) {
+        Box::pin(exempt_targets(database)).await.inspect(|targets| reporter.warn(targets));
+    }
     if upgraded.is_ok() || !outdated_parts(database).await?.iter().any(|part| part.name == RELAY.name) {
         return unless_outdated(upgraded);
     }

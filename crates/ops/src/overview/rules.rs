@@ -23,6 +23,7 @@ use super::{Problem, SystemPart};
 use crate::PartStatus;
 use crate::consumers::ConsumerState;
 use crate::problem::{dead_letters, events, late, late_after};
+use crate::targets::exposure::{of_empty_list, of_missing_tenant};
 use crate::targets::patterns::of_patterns;
 use crate::targets::status_tracker::{IN_OVERVIEW, Webhooks};
 
@@ -122,6 +123,8 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
     let deliverer_problems = stopped.into_iter().chain(behind).chain(webhooks.loss.as_deref().map(of_loss));
     let overflows = webhooks.overflowing.iter().map(|(name, count)| of_overflow(name, *count));
     deliverer_problems
+        .chain(of_empty_list(webhooks.awaiting_public_types))
+        .chain(webhooks.lacking_tenant.iter().map(|(id, name)| of_missing_tenant(*id, name)))
         .chain(target_problems)
         .chain(overflows)
         .chain(pattern_problems)
@@ -263,6 +266,8 @@ mod tests {
                     with_suspect_patterns: Vec::new(),
                     loss: None,
                     overflowing: Vec::new(),
+                    awaiting_public_types: 0,
+                    lacking_tenant: Vec::new(),
                 },
                 Some(since),
             );

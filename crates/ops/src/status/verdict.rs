@@ -4,6 +4,7 @@
 use super::{StatusReport, StatusResponse};
 use crate::consumers::causes::DEAD_LETTERS;
 use crate::problem::{Condition, Problem, SystemPart};
+use crate::targets::exposure::NO_PUBLIC_TYPES;
 
 impl StatusReport {
     /// Returns whether no relay is publishing, or whether the relay or a consumer has dead letters or has stopped.
@@ -24,8 +25,10 @@ impl StatusReport {
     }
 }
 
-/// Webhook endpoints and durable consumers belong to others, so they must not fail the operator's script.
+/// Webhook endpoints and durable consumers belong to others, so they must not fail the operator's script. The list of
+/// public event types is the operator's own.
 fn counts(Problem { part, condition, state, .. }: &Problem) -> bool {
     matches!(part, SystemPart::Outbox | SystemPart::Relay | SystemPart::Consumer)
         && (*condition == Condition::Stuck || *state == DEAD_LETTERS)
+        || *state == NO_PUBLIC_TYPES
 }

@@ -65,6 +65,12 @@ pub(crate) struct Webhooks {
     /// The cleanup does not wait for these targets, so those events can expire.
     #[serde(skip)]
     pub(crate) overflowing: Vec<(String, u64)>,
+    /// How many targets wait because no event type is public.
+    #[serde(skip)]
+    pub(crate) awaiting_public_types: u64,
+    /// The ids and names of the targets that have missed events for lack of a tenant.
+    #[serde(skip)]
+    pub(crate) lacking_tenant: Vec<(i64, String)>,
 }
 
 /// Caches the latest state of the targets.
@@ -193,7 +199,18 @@ impl TargetReader {
         // Skip the query unless a listed target was paused automatically, or there may be unlisted targets.
         let may_overflow = targets.len() == IN_OVERVIEW || targets.iter().any(|of| of.status.pause_cause.is_some());
         let overflowing = if may_overflow { self.store.overflowing(IN_OVERVIEW).await? } else { Vec::new() };
-        Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_suspect_patterns, loss, overflowing }))
+        Ok(Some(Webhooks {
+            owner,
+            target_count,
+            targets,
+            totals,
+            head,
+            with_suspect_patterns,
+            loss,
+            overflowing,
+            awaiting_public_types: self.store.awaiting_public_types().await?,
+            lacking_tenant: self.store.lacking_tenant(IN_OVERVIEW).await?,
+        }))
     }
 
     async fn list(&self, search: &str) -> Result<Vec<TargetReport>, Fault> {

@@ -4,7 +4,7 @@
 use serde::Deserialize;
 use waljet_config::Config;
 use waljet_deliver::AfterDeadLetter;
-use waljet_deliver::error::TABLES;
+use waljet_deliver::error::{PUBLIC_TYPES_HINT, TABLES};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, shell_operand, shell_option};
@@ -44,6 +44,7 @@ struct Saved {
 struct SavedTarget {
     name: String,
     paused: bool,
+    awaits_public_types: bool,
     /// Whether the target has unfinished events up to the end, other than those parked behind a dead letter.
     waits: bool,
     failures_in_a_row: u64,
@@ -110,6 +111,8 @@ impl<'a> TargetProgress<'a> {
                 'targets', (SELECT coalesce(json_agg(listed), '[]') FROM (
                     SELECT * FROM (
                         SELECT t.name, t.paused, coalesce(s.failures_in_a_row, 0) AS failures_in_a_row,
+                            NOT (t.configured OR t.private_types OR EXISTS (SELECT FROM waljet.public_event_type))
+                                AS awaits_public_types,
                             s.target IS NULL AND t.start_after < {end}
                                 OR ((s.behind ->> 'after')::bigint < {end}) IS TRUE
                                 OR EXISTS (SELECT FROM waljet.target_event e
@@ -131,6 +134,10 @@ impl<'a> TargetProgress<'a> {
 
 impl SavedTarget {
     fn waiting(&self) -> Unfinished {
+        if self.awaits_public_types {
+            return Unfinished::waiting(SystemPart::Target, &self.name, "no event type is public")
+                .hint(PUBLIC_TYPES_HINT);
+        }
         let (what, verb) = match self.failures_in_a_row {
             _ if self.paused => ("it is paused", "resume"),
             0 => ("it has not accepted all webhooks yet", "show"),

@@ -1,6 +1,6 @@
 //! `waljet reset`: removes all events from the database of `waljet dev`, and keeps what services have set up. In one
 //! transaction, it empties the outbox, the timers, the dead letters and the waiting events, and removes the consumers'
-//! positions in the stream. The declarations of consumers and the webhook targets stay.
+//! positions in the stream. The declarations of consumers, the webhook targets and the public event types stay.
 //!
 //! The checkpoint (the relay's stored position) stays, too, because it shows who owns the database. Its LSN is set to
 //! 0/0, which no relay stores. This tells `waljet dev` to start with a new stream.

@@ -246,6 +246,7 @@ pub fn deliverer_grants() -> Vec<Grant> {
         all.table(own(table), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
     }
     all.table(own("target_status"), &["SELECT"]);
+    all.table(own("public_event_type"), &["SELECT"]);
     all.0
 }
 
@@ -262,6 +263,7 @@ pub fn target_grants() -> Vec<Grant> {
     let own = |name| TableName::new(OWN_SCHEMA, name);
     let mut all = Grants::default();
     all.table(own("target"), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
+    all.table(own("public_event_type"), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
     all.table(own("target_status"), &["SELECT"]);
     all.table(own("target_delivery"), &["SELECT"]);
     all.0

@@ -58,7 +58,10 @@ impl TableDefinition {
         let (name, setting) = first_word(change);
         let column = self.items.iter_mut().find(|item| first_word(&item.code).0 == name).unwrap();
         match setting.strip_prefix("SET DEFAULT ") {
-            Some(default) => column.code += &format!(" DEFAULT {default}"),
+            Some(default) => {
+                let without_default = column.code.split(" DEFAULT ").next().unwrap();
+                column.code = format!("{without_default} DEFAULT {default}");
+            }
             None => self.statements.push(alter.clone()),
         }
     }

@@ -4,11 +4,12 @@
 use clap::Args;
 use waljet_config::{Config, Inputs, typed_database};
 use waljet_fault::Remedy::StartDeliverer;
-use waljet_job::{Exit, Failure};
+use waljet_job::{Exit, Failure, Reporter};
 use waljet_ops::admission;
 use waljet_ops::init::{self, InitRequest, Roles, first_start};
 use waljet_ops::servers::Choice;
 use waljet_ops::slot::reporting_waits;
+use waljet_ops::targets::exempt_targets;
 
 use super::run::CompanionPart;
 use super::{Global, block_on, read_quietly, until_stopped};
@@ -107,6 +108,10 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
             let config = block_on(resolve_own_database(global, choice))?;
             block_on(async { Ok::<_, Failure>(init::subscribers::check_webhooks(&config).await?) })?;
             block_on(reporting_waits(terminal, init::webhooks(&config, &request.roles, terminal)))?;
+            block_on(async {
+                list_exempt_targets(global, &config).await;
+                Ok::<_, Failure>(())
+            })?;
             print_note(&format!("next: {}", global.invocation().remedy(StartDeliverer)));
         }
         (false, false) => {
@@ -125,6 +130,7 @@ async fn relay(global: &Global, choice: Choice, request: &mut InitRequest) -> Re
     let (terminal, needs_nats) = (&global.terminal(), request.backfill || choice.names_nats());
     Box::pin(init::upgrade_own_database(&choice.config, terminal)).await?;
     let config = Box::pin(resolve_own_database(global, choice)).await?;
+    list_exempt_targets(global, &config).await;
     // The first start of `waljet serve` may have left existing rows unpublished. A backfill without `--where` then
     // publishes only those, and nothing else needs to be set up.
     let backfills_all = request.backfill && request.condition.is_none();
@@ -138,6 +144,12 @@ async fn relay(global: &Global, choice: Choice, request: &mut InitRequest) -> Re
         request.without_stream || !request.backfill && Box::pin(init::has_invalidated_slot(&config.relay)).await;
     init::init(&config, request, terminal).await?;
     Ok(request.backfill.then_some(config))
+}
+
+async fn list_exempt_targets(global: &Global, config: &Config) {
+    if let Some(targets) = Box::pin(exempt_targets(&config.relay.source.connect)).await {
+        global.terminal().warn(&targets);
+    }
 }
 
 /// Resolves the servers, and rejects a database that belongs to another installation.

@@ -236,7 +236,11 @@ fn format_details(TargetDetails { target, attempts, .. }: &TargetDetails) -> Str
         ("target", status.name.clone()),
         ("host", value_text(&target.host)),
         ("events", options.events.join(", ")),
-        ("tenant", options.tenant_id.clone().unwrap_or_else(|| "(all)".to_owned())),
+        (
+            "tenant",
+            options.tenant_id.as_deref().unwrap_or(if options.all_tenants { "(all)" } else { "(none)" }).to_owned(),
+        ),
+        ("private types", if options.private_types { "yes" } else { "no" }.to_owned()),
         (
             "requests",
             format!("order {}, concurrency {}, rate limit {rate}", value_text(&options.order), options.concurrency),

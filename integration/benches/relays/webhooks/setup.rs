@@ -49,6 +49,7 @@ impl Setup {
 
     /// Adds targets whose names and tenants are 0, 1, and so on. `path` is an expression of this number `t`.
     pub(super) async fn add_targets(&self, count: usize, path: &str) -> Result<()> {
+        self.client.batch_execute("INSERT INTO waljet.public_event_type VALUES ('*') ON CONFLICT DO NOTHING").await?;
         let sql = format!(
             "INSERT INTO waljet.target (name, url, tenant_id) SELECT t, $1 || {path}, t FROM generate_series(0, {count} - 1) t"
         );

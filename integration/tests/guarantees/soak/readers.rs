@@ -44,7 +44,12 @@ impl Readers {
         rig.set("deliver.retry_initial", "100ms")?;
         init(rig, &["--deliver"]).await?;
         let client = connect(&rig.postgres.url()).await?;
-        client.execute("INSERT INTO waljet.target (name, url) VALUES ('all', $1)", &[&receiver.url("all")]).await?;
+        client
+            .execute(
+                "INSERT INTO waljet.target (private_types, all_tenants, name, url) VALUES (true, true, 'all', $1)",
+                &[&receiver.url("all")],
+            )
+            .await?;
 
         let (deliverer, consumer) = (rig.deliverer(&[], &[])?, JoinSet::new());
         let mut readers = Self { deliverer, consumer, database, arrivals, _receiver: receiver, gaps: [0; 2] };

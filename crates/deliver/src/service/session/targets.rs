@@ -8,7 +8,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_operand};
 
 use super::OwnerSession;
-use crate::error::SETTINGS;
+use crate::error::{PUBLIC_TYPES_HINT, SETTINGS};
 use crate::registry::{PreparedSettings, Registry};
 use crate::rules::Instruction;
 use crate::store::{DeliveryLease, TargetChange, TargetRow, WebhookDatabase};
@@ -22,6 +22,7 @@ impl OwnerSession {
             self.advance();
             for (row, record) in database.targets_after(id).await? {
                 after = Some(row.id);
+                self.warn_of_empty_list(&row);
                 match record {
                     Some(record) => self.scheduler.restore_target(self.registry.set(row), &record),
                     None => self.set_target(row),
@@ -49,7 +50,32 @@ impl OwnerSession {
 
     fn set_target(&mut self, row: TargetRow) {
         let (id, start_after) = (row.id, row.start_after.max(self.began_after));
+        self.warn_of_empty_list(&row);
+        // Other types may be the operator's answer to that report.
+        if self
+            .registry
+            .get(id)
+            .is_some_and(|before| !row.configured && before.row.options.events != row.options.events)
+        {
+            self.scheduler.set_passed_over_tenants(id, false);
+        }
         self.scheduler.set_target(id, self.registry.set(row), start_after);
+    }
+
+    /// Gives the current public event types to each target that is limited to them.
+    fn set_public_types(&mut self, patterns: &Arc<[String]>) {
+        let is_outdated = |row: &&TargetRow| row.public_types.as_ref().is_some_and(|before| before != patterns);
+        let outdated: Vec<_> = self.registry.rows().filter(is_outdated).cloned().collect();
+        for row in outdated {
+            self.set_target(TargetRow { public_types: Some(Arc::clone(patterns)), ..row });
+        }
+        self.has_logged_empty_list &= patterns.is_empty();
+    }
+
+    fn warn_of_empty_list(&mut self, row: &TargetRow) {
+        if row.awaits_public_types() && !std::mem::replace(&mut self.has_logged_empty_list, true) {
+            tracing::warn!(hint = PUBLIC_TYPES_HINT, "webhooks wait, because waljet.public_event_type is empty");
+        }
     }
 
     /// Applies a row of `waljet.target_change`: updates or removes the target, and carries out any instruction.
@@ -57,6 +83,9 @@ impl OwnerSession {
         let event = change.take_event();
         let (id, instruction) = (change.target, change.instruction());
         self.applied.push(change.number);
+        if let Some(patterns) = &change.public_types {
+            return self.set_public_types(patterns);
+        }
         let Some(row) = change.current else {
             self.scheduler.remove_target(id);
             self.take_notices();

@@ -149,7 +149,10 @@ fn wait_reason(target: &TargetStatus) -> Option<WaitReason> {
 /// Explains why a target does not get an event. Other tenants' targets are omitted: there may be thousands of them.
 fn why_not(target: &TargetRow, mismatch: Mismatch) -> Option<String> {
     match mismatch {
-        Mismatch::Tenant => None,
+        Mismatch::Tenant => {
+            target.options.tenant_id.is_none().then(|| "it takes only events without a tenant".to_owned())
+        }
+        Mismatch::Private => Some("the type is not in waljet.public_event_type".to_owned()),
         Mismatch::Type => Some(only("takes", &target.options.events)),
         Mismatch::Version => Some("it takes only other schema versions".to_owned()),
         Mismatch::Age => Some(format!("it was created at {}, and gets no older events", target.created_at)),
