@@ -50,7 +50,8 @@ async fn a_paused_relay_finishes_what_it_has_and_loses_nothing() -> Result<()> {
     let reported = act(&rig, "pause", json!({ "by": "anna", "reason": "a test" })).await?;
     ensure!(reported["done"] == true, "{reported}");
     let reason = not_ready(&rig, "relay: paused by anna at 127.0.0.1 since ", LIMIT).await?;
-    ensure!(reason.contains(": a test; ") && reason.contains(" of WAL is waiting"), "{reason}");
+    let waits = if rig.polls() { "; new events wait in the outbox table" } else { " of WAL is waiting" };
+    ensure!(reason.contains(": a test; ") && reason.contains(waits), "{reason}");
     wait_for("what is under way to be stored", LIMIT, async || {
         let reported = status(&rig).await?;
         let source = &reported["source"];

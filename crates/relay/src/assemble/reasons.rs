@@ -103,16 +103,20 @@ impl Idle {
     }
 }
 
-/// Describes who paused the relay, how much WAL has accumulated, and how to resume.
-pub(super) fn pause_reason(paused: &Paused, backlog: u64) -> (Option<String>, Option<Hint>) {
+/// Describes who paused the relay, what has accumulated, and how to resume. `backlog` is in bytes of WAL. It is `None`
+/// with polling, because a paused relay does not look at the table.
+pub(super) fn pause_reason(paused: &Paused, backlog: Option<u64>) -> (Option<String>, Option<Hint>) {
     // Show the time without its fraction of a second.
     let since = headers::commit_time(paused.at)
         .map(|at| format!(" since {}Z", at.split('.').next().unwrap_or(&at)))
         .unwrap_or_default();
     let why = paused.reason.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-    let (by, backlog) = (&paused.by, human_bytes(backlog));
+    let waiting = match backlog {
+        Some(bytes) => format!("{} of WAL is waiting", human_bytes(bytes)),
+        None => "new events wait in the outbox table".to_owned(),
+    };
     let hint = "resume it on the status page (admin.listen), or restart the relay";
-    let reason = format!("relay: paused by {by}{since}{why}; {backlog} of WAL is waiting");
+    let reason = format!("relay: paused by {}{since}{why}; {waiting}", paused.by);
     (Some(reason), Some(hint.into()))
 }
 

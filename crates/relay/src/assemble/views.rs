@@ -338,7 +338,8 @@ impl StatusViews {
         if let Some(paused) = self.process.pause.current() {
             // A paused standby would still be paused after a takeover, so it cannot replace the active relay.
             (status.ready, status.code, can_take_over) = (false, None, false);
-            (status.reason, status.hint) = pause_reason(&paused, status.lag_bytes.unwrap_or_default());
+            let backlog = (!self.polling).then(|| status.lag_bytes.unwrap_or_default());
+            (status.reason, status.hint) = pause_reason(&paused, backlog);
         }
         self.status_tracker.metrics.set(&status);
         self.metrics.set(postgres.slot.as_ref());
