@@ -216,8 +216,12 @@ pub(crate) async fn until_answered(browser: &mut Browser) -> Result<()> {
 }
 
 /// Presses a key, as a person does.
-async fn type_key(browser: &mut Browser, key: &str, text: &str) -> Result<()> {
-    let code = if key == "Tab" { 9 } else { 13 };
+pub(crate) async fn type_key(browser: &mut Browser, key: &str, text: &str) -> Result<()> {
+    let code = match key {
+        "Tab" => 9,
+        "Escape" => 27,
+        _ => 13,
+    };
     for kind in ["keyDown", "keyUp"] {
         let event = json!({ "type": kind, "key": key, "text": text, "windowsVirtualKeyCode": code });
         browser.call("Input.dispatchKeyEvent", event).await?;
@@ -277,7 +281,7 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         }
         // Failing targets come first, and all others can be found.
         shows(browser, "target-table", "Last failure<i>acme127.0.0.1<i>tenant").await?;
-        browser.run("document.getElementById('target-search').value = 'SHOP-299'").await?;
+        browser.run("location.hash = 'targets=SHOP-299'").await?;
         shows(browser, "target-note", "1 of 301 targets").await?;
         click(browser, "Pause target shop-299").await?;
         press(browser, Some(TOKEN)).await?;

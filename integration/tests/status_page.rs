@@ -1,5 +1,7 @@
 //! The status page and its actions, tested with a real browser and with plain HTTP.
 
+mod views;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -179,6 +181,24 @@ pub(crate) async fn shows(browser: &mut Browser, id: &str, text: &str) -> Result
         ensure!(tokio::time::Instant::now() < limit, "expected {text:?} in #{id}, found {found}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Fails unless a condition in JavaScript is true now.
+pub(crate) async fn holds(browser: &mut Browser, condition: &str) -> Result<()> {
+    ensure!(browser.run(condition).await? == true, "expected {condition}");
+    Ok(())
+}
+
+/// Fails unless an element can be seen without scrolling.
+pub(crate) async fn is_in_view(browser: &mut Browser, selector: &str) -> Result<()> {
+    let place = format!("document.querySelector('{selector}').getBoundingClientRect()");
+    holds(browser, &format!("{place}.bottom > 0 && {place}.top < innerHeight")).await
+}
+
+/// Types a text into a field, and sends its form.
+pub(crate) async fn submit(browser: &mut Browser, field: &str, text: &str) -> Result<()> {
+    let script = format!("((field) => {{ field.value = '{text}'; field.form.requestSubmit(); }})");
+    browser.run(&format!("{script}(document.getElementById('{field}'))")).await.map(drop)
 }
 
 /// Gives the browser's window a size.

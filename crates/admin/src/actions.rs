@@ -96,7 +96,7 @@ async fn list(State(process): ProcessState, head: Parts) -> Result<Response, Rej
     .await
 }
 
-/// Shows one dead letter, with its values.
+/// Shows one dead letter, with its values and the hint that says how to fix it.
 async fn show_dead_letter(
     State(process): ProcessState,
     Path(number): Path<String>,
@@ -107,7 +107,7 @@ async fn show_dead_letter(
         number.parse().map_err(|_| bad_request(format!("expected the number of a dead letter, found {number:?}")))?;
     let selector = ActionRequest::of(&head.uri);
     let request = ShowRequest { number, values: true, save: None };
-    respond_with_timeout(async { selector.dead_letters(&process.config).await?.show(request).await }).await
+    respond_with_timeout(async { selector.dead_letters(&process.config).await?.explain(request).await }).await
 }
 
 /// Performs an action, and logs it.

@@ -30,6 +30,7 @@ const FILES: &[(&str, &str, &str)] = &[
     asset!("readers.js", SCRIPT),
     asset!("relay.js", SCRIPT),
     asset!("search.js", SCRIPT),
+    asset!("state.js", SCRIPT),
     asset!("steps.js", SCRIPT),
     asset!("targets.js", SCRIPT),
     asset!("timers.js", SCRIPT),

@@ -8,7 +8,7 @@ mod publication;
 mod renames;
 mod scram;
 mod sessions;
-mod slot;
+pub(crate) mod slot;
 mod slot_changes;
 mod streaming;
 mod table_changes;

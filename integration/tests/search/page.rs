@@ -2,16 +2,24 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use waljet_integration::{Browser, run_cli};
+use waljet_integration::{Browser, run_cli, sql_on};
 
 use super::shop::{Shop, TOTAL};
 use crate::overview::{click, until_answered};
-use crate::status_page::{TOKEN, UNREADABLE, press, shows};
+use crate::status_page::{TOKEN, UNREADABLE, holds, keep_picture, press, resize, shows, submit};
 
-/// Types a text into a field, and sends its form.
-async fn submit(browser: &mut Browser, field: &str, text: &str) -> Result<()> {
-    let script = format!("((field) => {{ field.value = '{text}'; field.form.requestSubmit(); }})");
-    browser.run(&format!("{script}(document.getElementById('{field}'))")).await.map(drop)
+async fn open(shop: &Shop) -> Result<Browser> {
+    let mut browser = Browser::start(shop.rig.config().parent().context("the rig has no folder")?).await?;
+    resize(&mut browser, 1200, 500).await?;
+    browser.open(&format!("http://127.0.0.1:{}/", shop.rig.admin_port())).await?;
+    Ok(browser)
+}
+
+/// Confirms the open dialog with a reason.
+async fn confirm(browser: &mut Browser, reason: &str, token: Option<&str>) -> Result<()> {
+    holds(browser, "document.getElementById('ask-reason').checkVisibility()").await?;
+    browser.run(&format!("document.getElementById('ask-reason').value = {}", json!(reason))).await?;
+    press(browser, token).await
 }
 
 /// Finds an order and opens its event. The page has to name the cause, and its button has to repair it.
@@ -40,6 +48,37 @@ async fn can_be_read_at_both_widths(browser: &mut Browser) -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser"]
+async fn a_target_with_stuck_events_is_not_healthy_and_one_that_retries_is_not_resumed() -> Result<()> {
+    let shop = Shop::open().await?;
+    let test = async {
+        sql_on(&shop.rig, "UPDATE waljet.target SET final_statuses = '{422}'").await?;
+        shop.publish("order/1", "paid", 422).await?;
+        let browser = &mut open(&shop).await?;
+        shows(browser, "problems", "target acme: 1 dead letter").await?;
+        // The endpoint accepts this one, so the database calls the target healthy.
+        shop.publish("order/2", "paid", 0).await?;
+        shows(browser, "target-table", "Łódźdead letters1").await?;
+
+        browser.run("document.getElementById('newest-toggle').click()").await?;
+        press(browser, Some(TOKEN)).await?;
+        shows(browser, "lookup-result", "target acme: dead").await?;
+        click(browser, "Show the events of target acme").await?;
+        click(browser, "Discard dead letter 1 of target acme").await?;
+        confirm(browser, "a test", None).await?;
+        shows(browser, "lookup-result", "target acme: discarded").await?;
+        shows(browser, "target-table", "healthy").await?;
+
+        let failing = shop.publish("order/3", "paid", 503).await?;
+        submit(browser, "lookup-id", &failing).await?;
+        shows(browser, "event", "Retry now…").await?;
+        keep_picture(browser, "retrying", "targets").await?;
+        holds(browser, "!document.querySelector('[aria-label^=Resume]')").await
+    };
+    shop.with_worker(Box::pin(test)).await
+}
+
 mod long {
     use super::*;
 
@@ -47,12 +86,11 @@ mod long {
     #[ignore = "needs a browser"]
     async fn the_page_finds_out_why_an_order_has_no_invoice_and_repairs_three_causes() -> Result<()> {
         let shop = Shop::open().await?;
-        let (rig, config) = (&shop.rig, shop.rig.config());
+        let rig = &shop.rig;
         let test = async {
             let rejected = shop.publish("order/42", "paid", 0).await?;
             let misspelt = shop.publish("order/7", "payed!", 0).await?;
-            let browser = &mut Browser::start(config.parent().context("the rig has no folder")?).await?;
-            browser.open(&format!("http://127.0.0.1:{}/", rig.admin_port())).await?;
+            let browser = &mut open(&shop).await?;
             shows(browser, "problems", "consumer billing: 1 dead letter").await?;
             shows(browser, "consumer-table", "OUTBOX1dispatcher").await?;
             for plot in ["consumer billingMessages passed0", "webhooksDelivered0"] {

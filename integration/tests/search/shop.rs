@@ -44,6 +44,8 @@ impl Shop {
         let receiver = Receiver::start(move |request| match request.number("case") {
             410 if !is_back.load(Relaxed) => Reply::Status(410),
             408 => Reply::Never,
+            422 => Reply::Status(422),
+            503 => Reply::Status(503),
             _ => Reply::Status(200),
         })?;
         let target =

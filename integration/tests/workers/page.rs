@@ -12,7 +12,7 @@ use waljet_testbed::{Receiver, Reply, connect};
 use super::puppet::Puppet;
 use super::shop::{Shop, url};
 use crate::overview::{click, until_answered};
-use crate::status_page::{TOKEN, UNREADABLE, keep_picture, press, resize, shows};
+use crate::status_page::{TOKEN, UNREADABLE, holds, keep_picture, press, resize, shows};
 
 async fn shop() -> Result<Shop> {
     let mut rig = newest().await?;
@@ -26,11 +26,6 @@ async fn browser(shop: &Shop, view: &str) -> Result<Browser> {
     resize(&mut browser, 1280, 800).await?;
     browser.open(&format!("http://127.0.0.1:{}/{view}", shop.rig.admin_port())).await?;
     Ok(browser)
-}
-
-async fn holds(browser: &mut Browser, condition: &str) -> Result<()> {
-    ensure!(browser.run(condition).await? == true, "expected {condition}");
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

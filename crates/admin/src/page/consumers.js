@@ -15,6 +15,7 @@ const SHOWN_TYPES = 100;
 const PAUSE = {
   verb: 'Pause',
   what: 'Its events wait until you resume it, even after a restart. Running handlers finish.',
+  reason: 'optional',
   path: 'actions/pause',
 };
 const RESUME = {
@@ -72,7 +73,9 @@ export function consumers({ consumers: all, durable_consumers: durable, problems
  */
 function ownRow(consumer, actions) {
   const { name, database, stream, gap, waiting, unprocessed, dead_letters: dead, paused_types: paused } = consumer;
-  const causes = [...new Set(consumer.causes.map(({ cause }) => cause))].join(', ');
+  const causes = [...new Set(consumer.causes.map(({ cause }) => cause))]
+    .filter((cause) => cause !== 'paused')
+    .join(', ');
   const buttons = [
     dead + consumer.failing + consumer.postponed > 0 &&
       button('Events…', `Show the failed events of ${name}`, () => showLetters({ part: 'consumer', name, database })),
@@ -84,11 +87,20 @@ function ownRow(consumer, actions) {
     [name, tag('small', {}, database)],
     stream || '–',
     workers(consumer),
-    [age, causes && tag('small', {}, causes)],
+    [age, causes && tag('small', {}, causes), ...(paused ?? []).map((pattern) => pause(consumer, pattern))],
     unprocessed ? counted(unprocessed, unprocessed.events) : [number(waiting), tag('small', {}, 'in its database')],
     dead ? wrong(number(dead)) : '0',
     actions && buttons,
   ];
+}
+
+/**
+ * @param {Consumer} consumer
+ * @param {string} pattern
+ */
+function pause({ pause_notes: notes }, pattern) {
+  const what = pattern === ALL_TYPES ? 'paused' : `${pattern} is paused`;
+  return tag('div', { 'data-key': pattern }, wrong(what), notes?.[pattern] && tag('small', {}, `by ${notes[pattern]}`));
 }
 
 /** @param {Consumer} consumer */
@@ -136,11 +148,16 @@ function typeRow({ consumer, type, handler }, actions) {
   const canResume = isPaused ? consumer.paused_types?.includes(type) : state === 'paused by handler';
   const shown = isPaused ? 'paused' : state;
   const end = shown === 'paused by handler' && until && tag('small', {}, `until ${timed(until)}`);
+  const note = consumer.pause_notes?.[type];
   return [
     name,
     [limits ?? 'none', shared && tag('small', {}, shared), consumer.fair && tag('small', {}, 'fair across tenants')],
     waiting,
-    [['paused', 'down', 'retrying'].includes(shown) ? wrong(shown) : shown, end],
+    [
+      ['paused', 'down', 'retrying'].includes(shown) ? wrong(shown) : shown,
+      end,
+      note && tag('small', {}, `by ${note}`),
+    ],
     actions && [
       canResume && change(RESUME, consumer, type),
       shown === 'down' && change(TRY_NOW, consumer, type),
@@ -164,23 +181,22 @@ function results({ consumer, type, handler }, served) {
 }
 
 /**
- * @param {typeof PAUSE} action
+ * @param {typeof RESUME} action
  * @param {Pick<Owner, 'name' | 'database'>} consumer
  * @param {string} [type]
- * @param {() => unknown} [then]
  */
-function change(action, { name, database }, type, then) {
+function change(action, { name, database }, type) {
   const label = `${action.verb}${action === TRY_NOW ? ':' : ''} ${type ? `${type} of ` : ''}consumer ${name}`;
-  return actionButton(label, { ...action, body: { consumer: name, database, type } }, then);
+  return actionButton(label, { ...action, body: { consumer: name, database, type } });
 }
 
 /**
  * @param {Owner} consumer
  * @param {string} pattern
- * @param {() => unknown} then
+ * @param {boolean} isPaused If not, its handler is only failing.
  */
-export const resumeConsumer = (consumer, pattern, then) =>
-  change(RESUME, consumer, pattern === ALL_TYPES ? undefined : pattern, then);
+export const resumeConsumer = (consumer, pattern, isPaused = true) =>
+  change(isPaused ? RESUME : TRY_NOW, consumer, pattern === ALL_TYPES ? undefined : pattern);
 
 /** @param {DurableConsumer} consumer */
 function durableRow({ name, subjects, waiting, lag_seconds: age, stuck_on: stuck }) {

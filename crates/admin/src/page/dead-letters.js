@@ -2,13 +2,18 @@
 // The failed events of the relay, a consumer or a target, for those who have the token: read, retry and discard.
 
 import { addView, go } from './address.js';
-import { actionButton, ask } from './ask.js';
-import { button, byId, fill, messageOf, table, tag, wrong } from './dom.js';
+import { actionButton } from './ask.js';
+import { block, button, byId, failure, fill, table, tag } from './dom.js';
+import { NOT_FOUND, onChange, Source } from './state.js';
 import { command, number, set, timed } from './values.js';
 
-/** @import { Letter, LetterDetails, Owner } from './types.d.ts' */
+/** @import { Letter, LetterDetails, Names, Owner } from './types.d.ts' */
 
-const READ = { what: 'Events and their errors are shown only with the token.', verb: 'Show' };
+const READ = {
+  title: 'Show the failed events',
+  what: 'Events and their errors are shown only with the token.',
+  verb: 'Show',
+};
 const DECISIONS = {
   retry: {
     verb: 'Retry',
@@ -25,8 +30,12 @@ const DECISIONS = {
 /** @type {Owner['part'][]} */
 const OWNERS = ['relay', 'consumer', 'target'];
 
-/** Counts the requests, so that the late answer to an earlier one is dropped. */
-const started = { list: 0, letter: 0 };
+/** @type {Source<{ letters: Letter[], more: number }>} */
+const listing = new Source(READ);
+/** @type {Source<LetterDetails>} */
+const opened = new Source(READ);
+/** @type {Owner | undefined} */
+let shownOwner;
 
 /**
  * Returns the members with which a request names whose events it means.
@@ -64,47 +73,42 @@ function ownerIn(address) {
 /** Lets the address open a list, and one event of it. */
 export function connectLetters() {
   const ofOwner = ['letters', 'name', 'database'];
-  addView(ofOwner, (address) => list(ownerIn(address), address.has('letter')));
-  addView([...ofOwner, 'letter'], (address) => read(ownerIn(address), address.get('letter')));
+  addView(ofOwner, async (address) => {
+    shownOwner = ownerIn(address);
+    const path = shownOwner ? `dead-letters?${new URLSearchParams(whose(shownOwner))}` : false;
+    if ((await listing.follow(path)) && !address.has('letter')) byId('letters-title').focus();
+  });
+  addView([...ofOwner, 'letter'], async (address) => {
+    const [owner, letter] = [ownerIn(address), address.get('letter')];
+    // The number comes from the address, so it must not lead to another route.
+    const path = owner && letter && `dead-letters/${Number.parseInt(letter, 10)}?${new URLSearchParams(whose(owner))}`;
+    if (await opened.follow(path || false)) byId('letter').focus();
+  });
+  onChange(show);
 }
 
-/**
- * @param {Owner | undefined} owner
- * @param {boolean} hasLetter Whether one of its events is opened, too, which then gets the focus.
- */
-async function list(owner, hasLetter) {
-  const own = ++started.list;
-  if (!owner) {
-    byId('letters-section').hidden = true;
-    return;
-  }
-  const title = `Failed events of ${nameOf(owner)}`;
-  const close = button('Close', 'Close the failed events', () =>
-    go({ letters: null, name: null, database: null, letter: null }),
-  );
-  let content;
-  try {
-    /** @type {{ letters: Letter[], more: number } | undefined} */
-    const found = await ask({ ...READ, title, path: `dead-letters?${new URLSearchParams(whose(owner))}` });
-    if (!found) return;
-    const { letters, more } = found;
-    const rows = letters.map((letter) => row(owner, letter));
-    const note = more > 0 && tag('span', {}, `${number(more)} more: ${command('dead-letters list')}`);
-    const together = letters.length > 1 && retryAll(owner, letters.length + more);
-    content = [
-      table(['Number', 'Event', 'Why', 'Since', ''], rows) || tag('p', {}, 'There are none.'),
-      tag('p', { class: 'buttons' }, note, together, close),
-    ];
-  } catch (error) {
-    content = [tag('p', {}, wrong(messageOf(error))), tag('p', { class: 'buttons' }, close)];
-  }
-  if (own !== started.list) return;
-  // Another owner may have events that look the same.
-  byId('letters').replaceChildren();
-  fill('letters', ...content);
-  set(byId('letters-title'), title);
-  byId('letters-section').hidden = false;
-  if (!hasLetter) byId('letters-title').focus();
+function show() {
+  const [hasList, hasLetter] = [listing, opened].map(({ answer, error }) => Boolean(answer ?? error));
+  byId('letters-section').hidden = !hasList && !hasLetter;
+  byId('letter').hidden = !hasLetter;
+  set(byId('letters-title'), shownOwner && hasList ? `Failed events of ${nameOf(shownOwner)}` : '');
+  fill('letters', ...(shownOwner && hasList ? list(shownOwner) : []));
+  if (opened.error?.cause === NOT_FOUND) fill('letter', 'This event is not among the failed events any more.');
+  else fill('letter', failure(opened), ...(opened.answer ? details(opened.answer) : []));
+}
+
+/** @param {Owner} owner */
+function list(owner) {
+  const { letters = [], more = 0 } = listing.answer ?? {};
+  const rows = letters.map((letter) => row(owner, letter));
+  const note = more > 0 && tag('span', {}, `${number(more)} more: ${command('dead-letters list')}`);
+  const together = letters.length > 1 && retryAll(owner, letters.length + more);
+  const close = () => go({ letters: null, name: null, database: null, letter: null });
+  return [
+    failure(listing),
+    table(['Number', 'Event', 'Why', 'Since', ''], rows) || (listing.answer && tag('p', {}, 'There are none.')),
+    tag('p', { class: 'buttons' }, note, together, button('Close', 'Close the failed events', close)),
+  ];
 }
 
 /**
@@ -119,7 +123,7 @@ function retryAll(owner, count) {
     path: 'actions/retry',
     body: { ...whose(owner), all: true },
   };
-  return actionButton(`Retry all failed events of ${nameOf(owner)}`, request, () => showLetters(owner));
+  return actionButton(`Retry all failed events of ${nameOf(owner)}`, request);
 }
 
 /**
@@ -136,50 +140,25 @@ function row(owner, letter) {
     timed(letter.set_aside_at),
     [
       button('Read', `Read ${noun(isDead)} ${letter.letter}`, () => go({ letter: String(letter.letter) })),
-      ...decisions(owner, letter.letter, isDead, () => showLetters(owner)),
+      ...decisions(owner, letter.letter, isDead, { type: letter.event_type, aggregate: key, id: letter.id ?? '–' }),
     ],
   ];
 }
 
-/**
- * @param {Owner | undefined} owner
- * @param {string | null} letter
- */
-async function read(owner, letter) {
-  const own = ++started.letter;
-  byId('letter').hidden = true;
-  if (!owner || !letter) return;
-  const title = `Event ${letter}`;
-  let content;
-  try {
-    // The number comes from the address, so it must not lead to another route.
-    const path = `dead-letters/${Number.parseInt(letter, 10)}?${new URLSearchParams(whose(owner))}`;
-    /** @type {LetterDetails | undefined} */
-    const found = await ask({ ...READ, title, path });
-    if (!found) return;
-    const heading = found.state === 'dead' ? `Dead letter ${letter}` : `${title} (${found.state})`;
-    content = [tag('h3', {}, `${heading}, attempts: ${number(found.attempts)}`), ...details(found)];
-  } catch (error) {
-    content = [wrong(messageOf(error))];
-  }
-  if (own !== started.letter) return;
-  fill('letter', ...content);
-  byId('letters-section').hidden = false;
-  byId('letter').hidden = false;
-  byId('letter').focus();
-}
-
 /** @param {LetterDetails} letter */
-function details({ error, stack, last_tries: tries, headers, payload, history }) {
+function details({ letter, state, attempts, error, hint, stack, last_tries: tries, headers, payload, history }) {
+  const heading = state === 'dead' ? `Dead letter ${letter}` : `Event ${letter} (${state})`;
   const parts = {
     Error: error,
+    'What to do': hint,
     'Stack trace': stack,
     'Last attempts': tries.map(({ at, attempt, error: why }) => `${timed(at)} attempt ${attempt}: ${why}`).join('\n'),
     Headers: headers ?? 'null',
     Payload: payload ?? 'null',
     History: history.map(({ at, did, by, reason }) => `${timed(at)} ${did} by ${by}: ${reason ?? '–'}`).join('\n'),
   };
-  return Object.entries(parts).flatMap(([name, text]) => (text ? [tag('h4', {}, name), tag('pre', {}, text)] : []));
+  const blocks = Object.entries(parts).map(([name, text]) => block(name, text));
+  return [tag('h3', {}, `${heading}, attempts: ${number(attempts)}`), ...blocks];
 }
 
 /**
@@ -187,9 +166,10 @@ function details({ error, stack, last_tries: tries, headers, payload, history })
  * @param {Owner} owner
  * @param {number} letter
  * @param {boolean} isDead
- * @param {() => unknown} then It is called after a decision.
+ * @param {Omit<Names, 'tenant_id'>} event
  */
-export function decisions(owner, letter, isDead, then) {
+export function decisions(owner, letter, isDead, { type, aggregate, id }) {
+  const about = `${[aggregate, type].filter(Boolean).join(' ')}, id ${id}`;
   /** @type {Record<string, boolean>} */
   const allowed = { retry: isDead || owner.part === 'consumer', discard: isDead || owner.part !== 'relay' };
   return Object.entries(DECISIONS)
@@ -197,6 +177,6 @@ export function decisions(owner, letter, isDead, then) {
     .map(([action, decision]) => {
       const label = `${decision.verb} ${noun(isDead)} ${letter} of ${nameOf(owner)}`;
       const body = { ...whose(owner), letters: [letter] };
-      return actionButton(label, { ...decision, path: `actions/${action}`, body }, then);
+      return actionButton(label, { ...decision, about, path: `actions/${action}`, body });
     });
 }

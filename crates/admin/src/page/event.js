@@ -2,10 +2,10 @@
 // One event, as `waljet trace` shows it: its way, its payload, and a button for each repair.
 
 import { addView, go } from './address.js';
-import { ask } from './ask.js';
 import { resumeConsumer } from './consumers.js';
 import { decisions, showLetters } from './dead-letters.js';
-import { button, byId, fill, messageOf, table, tag, wrong } from './dom.js';
+import { block, button, byId, failure, fill, table, tag, wrong } from './dom.js';
+import { onChange, overview, Source } from './state.js';
 import { isTrouble, steps, timerStep } from './steps.js';
 import { resumeTarget } from './targets.js';
 import { timed } from './values.js';
@@ -13,21 +13,9 @@ import { timed } from './values.js';
 /** @import { Trace, WayStep } from './types.d.ts' */
 
 const SHOW = { title: 'Show an event', what: 'Events are shown only with the token.', verb: 'Show' };
-/** A repair only records a decision. So the event is read again after these pauses, in milliseconds. */
-const AFTER_REPAIR = [500, 1000, 2000, 4000];
-/** Milliseconds until an event is read again if a server has not answered. The pause doubles each time. */
-const FIRST_BACKOFF = 2000;
-const SERVICE_UNAVAILABLE = 503;
 
-/**
- * @typedef {object} Sheet
- * @property {Record<string, string>} query It names the event by id or sequence.
- * @property {() => Promise<void>} refreshList
- * @property {number} [retry] The timer that reads the event again.
- */
-
-/** @type {Sheet | undefined} */
-let current;
+/** @type {Source<Trace>} */
+const traced = new Source(SHOW);
 
 /** The keys of the address, without an event. */
 export const NO_EVENT = { event: null, sequence: null };
@@ -38,101 +26,53 @@ export const openEvent = ({ id, sequence }) =>
 
 const closeEvent = () => go(NO_EVENT);
 
-/**
- * Lets the address open an event.
- * @param {Sheet['refreshList']} refreshList
- */
-export function connectEvent(refreshList) {
+/** Lets the address open an event. */
+export function connectEvent() {
   addView(Object.keys(NO_EVENT), async (address) => {
     const [id, sequence] = [address.get('event'), address.get('sequence')];
-    /** @type {Sheet | undefined} */
-    const sheet = sequence ? { query: { sequence }, refreshList } : id ? { query: { id }, refreshList } : undefined;
-    current = sheet;
-    byId('event').hidden = true;
-    // The buttons belong to the sheet, even if the next one looks the same.
-    fill('event');
-    if (!sheet) return;
-    await read(sheet);
-    if (sheet === current) byId('event').focus();
+    const name = sequence ? `sequence=${encodeURIComponent(sequence)}` : id && `id=${encodeURIComponent(id)}`;
+    if (await traced.follow(name ? `event?${name}&payload=true` : false)) byId('event').focus();
+  });
+  onChange(() => {
+    byId('event').hidden = !traced.answer && !traced.error;
+    fill('event', failure(traced), ...(traced.answer ? parts(traced.answer) : []));
   });
 }
 
-/** @param {Sheet} sheet */
-async function read(sheet, backoff = FIRST_BACKOFF) {
-  let content;
-  let isIncomplete;
-  try {
-    /** @type {Trace | undefined} */
-    const trace = await ask({ ...SHOW, path: `event?${new URLSearchParams({ ...sheet.query, payload: 'true' })}` });
-    if (!trace) return;
-    content = parts(sheet, trace);
-    isIncomplete = trace.unread.length > 0;
-  } catch (error) {
-    content = [wrong(messageOf(error))];
-    isIncomplete = error instanceof Error && error.cause === SERVICE_UNAVAILABLE;
-  }
-  if (sheet !== current) return;
-  clearTimeout(sheet.retry);
-  if (isIncomplete) sheet.retry = setTimeout(() => sheet === current && read(sheet, 2 * backoff), backoff);
-  fill('event', ...content);
-  byId('event').hidden = false;
-}
-
-/**
- * The list has shown its own fault when it was read first, and keeps what it has.
- * @param {Sheet} sheet
- */
-const refresh = (sheet) => Promise.allSettled([read(sheet), sheet.refreshList()]);
-
-/** @param {Sheet} sheet */
-async function watch(sheet) {
-  for (const pause of AFTER_REPAIR) {
-    await new Promise((done) => setTimeout(done, pause));
-    if (sheet !== current) return;
-    await refresh(sheet);
-  }
-}
-
-/**
- * @param {Sheet} sheet
- * @param {Trace} trace
- */
-function parts(sheet, trace) {
+/** @param {Trace} trace */
+function parts(trace) {
   const { id, type, aggregate, tenant_id: tenant, at, timer, copies, passed_over: passedOver } = trace;
   const way = [...(timer ? [timerStep(timer)] : []), ...(trace.state === 'scheduled' ? [] : steps(trace, trace.relay))];
   const facts = [`id ${id}`, tenant && `tenant ${tenant}`, at && `committed at ${timed(at)}`];
   const replays = copies.map(({ run, stored_at: when }) => `copied by replay ${run} at ${timed(when)}`);
   const others = passedOver.map(({ part, name, why }) => tag('li', {}, `${part} ${name}: ${why}`));
   if (trace.more_passed_over) others.push(tag('li', {}, `and ${trace.more_passed_over} more`));
-  /** @type {(name: string, text: string | null | undefined) => Node[]} */
-  const value = (name, text) => (text ? [tag('h4', {}, name), tag('pre', {}, text)] : []);
   return [
     tag(
       'header',
       {},
       tag('h3', {}, [type ?? 'Event', aggregate].filter(Boolean).join(' of ')),
-      button('Refresh', 'Refresh the event', () => refresh(sheet)),
       button('Close', 'Close the event', closeEvent),
     ),
     tag('small', {}, [...facts, ...replays].filter(Boolean).join(', ')),
     table(
       ['Where', 'State', 'What happened', ''],
-      way.map((step) => row(sheet, step)),
+      way.map((step) => row(trace, step)),
     ),
     ...[...trace.unread, ...trace.warnings].map((fault) => tag('p', {}, wrong(`not readable: ${fault}`))),
     ...(others.length ? [tag('h4', {}, 'Not delivered to'), tag('ul', {}, ...others)] : []),
-    ...value('Payload', trace.payload),
-    ...value('Headers', trace.headers),
+    block('Payload', trace.payload),
+    block('Headers', trace.headers),
   ];
 }
 
 /**
- * @param {Sheet} sheet
+ * @param {Trace} trace
  * @param {WayStep} step
  */
-function row(sheet, step) {
+function row(trace, step) {
   const { title, state, what, hint, attempts } = step;
-  const buttons = repairs(sheet, step);
+  const buttons = repairs(trace, step);
   // A command is only needed where the page cannot help.
   const command = hint && !buttons.length && tag('small', {}, hint);
   // A retry may fail with the same error. Then only this number shows that it has run.
@@ -141,17 +81,28 @@ function row(sheet, step) {
 }
 
 /**
- * @param {Sheet} sheet
+ * Returns whether a step that can be resumed is paused. If not, it is only failing.
  * @param {WayStep} step
  */
-function repairs(sheet, step) {
+function isPaused({ part, name, database, paused, resume }) {
+  if (part === 'target') return Boolean(paused);
+  const consumer = overview.answer?.consumers.find((other) => other.name === name && other.database === database);
+  const handler = consumer?.handlers?.find(({ types }) => types.includes(resume ?? ''));
+  return handler?.state !== 'down' || Boolean(consumer?.paused_types?.includes(resume ?? ''));
+}
+
+/**
+ * @param {Trace} trace
+ * @param {WayStep} step
+ */
+function repairs(trace, step) {
   const { part, name, title, letter, behind, resume } = step;
-  const then = () => watch(sheet);
-  const buttons = letter ? decisions(step, letter, step.state === 'dead', then) : [];
-  if (letter && part === 'consumer') {
-    buttons.unshift(button('Read', `Read the failures of ${title}`, () => showLetters(step, letter)));
+  const buttons = letter ? decisions(step, letter, step.state === 'dead', trace) : [];
+  if (letter) buttons.unshift(button('Read', `Read the failures of ${title}`, () => showLetters(step, letter)));
+  if (resume) {
+    const paused = isPaused(step);
+    buttons.unshift(part === 'target' ? resumeTarget(name, paused) : resumeConsumer(step, resume, paused));
   }
-  if (resume) buttons.unshift(part === 'target' ? resumeTarget(name, then) : resumeConsumer(step, resume, then));
   if (behind) {
     const open = () => openEvent({ id: behind });
     buttons.push(button('Open that event', `Open the event that blocks ${title}`, open));

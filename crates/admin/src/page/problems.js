@@ -1,11 +1,13 @@
 // @ts-check
 // What needs attention: one row for each part, however many causes it has.
 
+import { resumeConsumer } from './consumers.js';
 import { showLetters } from './dead-letters.js';
 import { button, byId, fill, tag } from './dom.js';
+import { resumeTarget } from './targets.js';
 import { number } from './values.js';
 
-/** @import { Overview, Problem } from './types.d.ts' */
+/** @import { Overview, Owner, Problem } from './types.d.ts' */
 
 /** The most rows, and the most names in one of them. The tables have the others. */
 const SHOWN = 8;
@@ -18,27 +20,48 @@ const NAMED = 3;
  * @property {string} what
  * @property {string[]} hints
  * @property {boolean} hasEvents
+ * @property {string[]} pauses
  */
 
 /** @param {Overview} overview */
-export function problems({ problems: all, actions }) {
-  const rows = withoutRepeats(byOwner(all));
+export function problems(overview) {
+  const rows = withoutRepeats(byOwner(overview));
   const more = rows.length > SHOWN && tag('li', {}, `and ${number(rows.length - SHOWN)} more, in the tables below`);
   byId('problems-section').hidden = !rows.length;
-  fill('problems', ...rows.slice(0, SHOWN).map((row) => line(row, actions)), more);
+  fill('problems', ...rows.slice(0, SHOWN).map((row) => line(row, overview.actions)), more);
 }
 
 /**
- * @param {Problem[]} all The worst comes first.
+ * Returns the paused types and patterns of a consumer or a target. `*` is all of it.
+ * @param {Owner} owner
+ * @param {Overview} overview
+ */
+export function pausesOf({ part, name, database }, { consumers, webhooks }) {
+  if (part === 'target') return webhooks?.targets.some((target) => target.name === name && target.paused) ? ['*'] : [];
+  if (part !== 'consumer') return [];
+  return consumers.find((consumer) => consumer.name === name && consumer.database === database)?.paused_types ?? [];
+}
+
+/**
+ * @param {Overview} overview Its worst problem comes first.
  * @returns {Row[]}
  */
-function byOwner(all) {
+function byOwner(overview) {
   /** @type {Map<string, Row>} */
   const rows = new Map();
-  for (const problem of all) {
+  for (const problem of overview.problems) {
+    // The headline has that, and a button for it.
+    if (problem.what.startsWith('relay: paused by ')) continue;
     const { part, name, database, what, hint, has_events: hasEvents } = problem;
     const key = JSON.stringify([part, name, database]);
-    const row = rows.get(key) ?? { worst: problem, names: [name], what: '', hints: [], hasEvents };
+    const row = rows.get(key) ?? {
+      worst: problem,
+      names: [name],
+      what: '',
+      hints: [],
+      hasEvents,
+      pauses: pausesOf(problem, overview),
+    };
     row.what += row.what ? `; ${what}` : what;
     row.hasEvents ||= hasEvents;
     if (hint && !row.hints.includes(hint)) row.hints.push(hint);
@@ -55,7 +78,8 @@ function withoutRepeats(rows) {
   /** @type {Map<string, Row>} */
   const joined = new Map();
   for (const [index, row] of rows.entries()) {
-    const key = row.hasEvents ? String(index) : JSON.stringify([row.worst.part, row.what, row.hints]);
+    const key =
+      row.hasEvents || row.pauses.length ? String(index) : JSON.stringify([row.worst.part, row.what, row.hints]);
     const same = joined.get(key);
     if (same) same.names.push(...row.names);
     else joined.set(key, row);
@@ -67,11 +91,17 @@ function withoutRepeats(rows) {
  * @param {Row} row
  * @param {boolean} actions
  */
-function line({ worst, names, what, hints, hasEvents }, actions) {
+function line({ worst, names, what, hints, hasEvents, pauses }, actions) {
   const others = names.length > NAMED ? ` and ${number(names.length - NAMED)} more` : '';
   const name = `${worst.part} ${names.slice(0, NAMED).join(', ')}${others}`.trim();
-  const text = tag('div', {}, tag('b', {}, name), `: ${what}`, ...hints.map((hint) => tag('code', {}, hint)));
-  const show =
-    actions && hasEvents && button('Show the events…', `Show the events of ${name}`, () => showLetters(worst));
-  return tag('li', { 'data-condition': worst.condition }, text, show);
+  const commands = hints.map((hint) => tag('code', { 'data-key': hint }, hint));
+  const text = tag('div', {}, tag('b', {}, name), `: ${what}`, ...commands);
+  // One button ends several pauses.
+  const pattern = pauses.length > 1 ? '*' : pauses[0];
+  const buttons = [
+    hasEvents && button('Show the events…', `Show the events of ${name}`, () => showLetters(worst)),
+    pattern && (worst.part === 'target' ? resumeTarget(worst.name) : resumeConsumer(worst, pattern)),
+  ];
+  const key = JSON.stringify([worst.part, worst.name, worst.database]);
+  return tag('li', { 'data-condition': worst.condition, 'data-key': key }, text, ...(actions ? buttons : []));
 }

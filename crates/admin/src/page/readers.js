@@ -3,7 +3,7 @@
 //
 // A process reads them only while somebody looks. So the page remembers the readings, from when it was opened.
 
-import { byId, tag } from './dom.js';
+import { arrange, byId, tag } from './dom.js';
 import { Plot, RATE, SPAN, TIME } from './plot.js';
 import { number, set } from './values.js';
 import { SMOOTHED, worstFirst } from './way.js';
@@ -46,13 +46,9 @@ export function readers({ stages, read_at: readAt }) {
   const shown = worstFirst(all)
     .slice(0, SHOWN)
     .map((stage) => draw(stage, stage.reader, now));
-  const list = byId('reader-plots');
   byId('readers').hidden = !shown.length;
   set(byId('reader-note'), all.length > SHOWN ? `${SHOWN} of ${number(all.length)}, those with problems first.` : '');
-  // A plot that stays in its place keeps the pointer.
-  if (shown.length !== list.children.length || shown.some((element, index) => element !== list.children[index])) {
-    list.replaceChildren(...shown);
-  }
+  arrange(byId('reader-plots'), shown);
 }
 
 /**

@@ -1,6 +1,6 @@
 // The details of the relay, if this process has one: plots, recent changes, positions and limits.
 
-import { byId, tag } from './dom.js';
+import { byId, fill, tag } from './dom.js';
 import { BYTES, Plot, RATE, SPAN, TIME } from './plot.js';
 import { between, bytes, dated, duration, number, set, timed } from './values.js';
 
@@ -12,18 +12,11 @@ export const PARTS = {
   'dead-letters': 'dead letters',
 };
 
-/** Writes names and values into a list, anew only where something changed. */
-function facts(list, rows) {
-  const shown = rows.filter(Boolean);
-  if (list.children.length !== shown.length) {
-    list.replaceChildren(...shown.map(() => tag('div', {}, tag('dt', {}), tag('dd', {}), tag('dd', {}))));
-  }
-  shown.forEach(([name, value, more], index) => {
-    const [term, text, further] = list.children[index].children;
-    set(term, name);
-    set(text, String(value));
-    set(further, more ?? '');
-  });
+/** Writes names and values into a list. */
+function facts(id, rows) {
+  const fact = ([name, value, more]) =>
+    tag('div', { 'data-key': name }, tag('dt', {}, name), tag('dd', {}, String(value)), tag('dd', {}, more));
+  fill(id, ...rows.filter(Boolean).map(fact));
 }
 
 /** What the source or the sink is doing, in a word or two. */
@@ -39,10 +32,10 @@ function ends(status) {
   set(byId('sink-state'), doing(sink));
   // The server's end is looked up once a second; what was received may be past that.
   const [end] = [postgres.wal_end, source.received_lsn].filter(Boolean).sort((a, b) => (between(a, b) ? 1 : -1));
-  const behind = (lsn) => (lsn && end ? `${bytes(between(lsn, end))} behind` : '');
+  const behind = (lsn) => (lsn && end && !status.polling ? `${bytes(between(lsn, end))} behind` : '');
   const kept = checkpoint.fault ? 'not stored' : checkpoint.store && `in ${checkpoint.store}`;
   const limit = slot?.safe_wal_size ? `${bytes(slot.safe_wal_size)} left` : 'no limit';
-  facts(byId('source'), [
+  facts('source', [
     ['WAL ends at', end ?? '–'],
     ['Received', source.received_lsn ?? '–', behind(source.received_lsn)],
     ['Confirmed', source.confirmed_lsn ?? '–', behind(source.confirmed_lsn)],
@@ -50,7 +43,7 @@ function ends(status) {
     !status.polling && ['WAL kept', bytes(slot?.retained_bytes), slot && limit],
     ['Server', postgres.server_version ?? '–'],
   ]);
-  facts(byId('window'), [
+  facts('window', [
     ['Events', number(window.events), window.max_events && `limit ${number(window.max_events)}`],
     ['Bytes', bytes(window.bytes), window.max_bytes && `limit ${bytes(window.max_bytes)}`],
     ['Oldest unacknowledged', window.events ? duration(window.oldest_unacked_seconds) : '–'],
@@ -58,7 +51,7 @@ function ends(status) {
     ['Already stored', number((events.duplicate ?? 0) + (events.skipped ?? 0))],
     ['Up for', status.started_at ? duration(Math.max(0, clock.relay - new Date(status.started_at) / 1000)) : '–'],
   ]);
-  facts(byId('sink'), [
+  facts('sink', [
     ['Last sequence', number(sink.last_sequence)],
     ['Publisher mode', sink.mode ?? '–'],
     ['Replicas', number(nats.replicas), nats.replicas > 1 && nats.leader ? `leader ${nats.leader.slice(0, 24)}` : ''],
@@ -114,24 +107,22 @@ function draw(now) {
 }
 
 function changes(list = []) {
-  const key = JSON.stringify(list);
-  if (changes.shown === key) return;
-  changes.shown = key;
   const rows = list.map(({ at: when, first_at: first, times, part, code, what }) => {
     const time = tag('time', { datetime: when, title: dated(new Date(when)) }, timed(when));
     const text = tag('td', {}, what);
     if (code) text.append(' ', tag('code', {}, code));
     if (times > 1) text.append(' ', tag('small', {}, `${number(times)} × since ${timed(first)}`));
     const where = PARTS[part] ?? part.replace('-', ' ');
-    return tag('tr', code ? { class: 'fault' } : {}, tag('td', {}, time), tag('td', {}, where), text);
+    const attributes = { class: code ? 'fault' : '', 'data-key': `${first ?? when} ${part} ${code}` };
+    return tag('tr', attributes, tag('td', {}, time), tag('td', {}, where), text);
   });
-  byId('changes').replaceChildren(...rows);
+  fill('changes', ...rows);
 }
 
 /** The relay's time at its last sample, and when that was seen: its clock may be another one than this machine's. */
 let clock = { relay: Date.now() / 1000, page: performance.now() };
 
-/** Shows the status. Without one, only the plots move on. */
+/** Shows the last status. The plots move on also while there is no newer one. */
 export function relay(status) {
   if (status) {
     byId('relay').hidden = !status.samples;

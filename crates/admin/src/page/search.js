@@ -1,13 +1,15 @@
 // @ts-check
 // Finds events by id or aggregate, or the newest ones, and lists what has become of each.
 
-import { addView, go } from './address.js';
-import { ask } from './ask.js';
-import { button, byId, fill, input, messageOf, table, tag, wrong } from './dom.js';
-import { connectEvent, NO_EVENT, openEvent } from './event.js';
+import { addView, amend, go } from './address.js';
+import { read } from './ask.js';
+import { button, byId, failure, fill, input, table, tag, wrong } from './dom.js';
+import { NO_EVENT, openEvent } from './event.js';
+import { draw, onChange, Source } from './state.js';
 import { isTrouble, steps, timerStep } from './steps.js';
 import { number, timed } from './values.js';
 
+/** @import { Get } from './state.js' */
 /** @import { ListedTimer, Listing, Searched, Summary } from './types.d.ts' */
 
 const FIND = { title: 'Find events', what: 'Events are shown only with the token.', verb: 'Find' };
@@ -16,18 +18,22 @@ const PATIENCE = 30_000;
 const ENOUGH = 50;
 /** Of the consumers and targets that have not finished an event, so many are named in its row. */
 const NAMED = 3;
+/** The most requests with which one update reads the older parts of a list again. */
+const OLDER_PARTS = 5;
+/** Nothing more happens to an event in these states. */
+const SETTLED = ['stored', 'done', 'discarded', 'unwanted'];
+/** A text that may be a type as well as an id. */
+const TYPE = /^\p{L}[\p{L}\p{N}_:-]*(\.[\p{L}\p{N}_:-]+)*$/u;
 
 /**
  * @typedef {object} Search
  * @property {Record<string, string>} query
  * @property {Listing} found What all its requests have found together.
- * @property {boolean} isRunning
+ * @property {boolean} isRunning Whether it is going further back.
  */
 
-/** @type {Search | undefined} */
-let current;
-/** Counts the searches, so that the late answer to an earlier one is dropped. */
-let started = 0;
+/** @type {Source<Search>} */
+const results = new Source(FIND);
 
 /** The keys of the address, without a search. */
 const NO_SEARCH = { search: null, events: null, type: null, tenant: null };
@@ -44,7 +50,7 @@ function findNewest() {
 }
 
 /** @param {URLSearchParams} address */
-function follow(address) {
+async function follow(address) {
   const [search = '', type = '', tenant = ''] = ['search', 'type', 'tenant'].map((key) => address.get(key) ?? '');
   const isNewest = address.has('events') && !search;
   input('lookup-id').value = search;
@@ -52,36 +58,42 @@ function follow(address) {
   input('newest-tenant').value = tenant;
   byId('newest').hidden = !isNewest;
   byId('newest-toggle').setAttribute('aria-expanded', String(isNewest));
-  started += 1;
-  current = undefined;
-  fill('lookup-result');
-  fill('lookup-note');
-  if (search || isNewest) void start(search ? { search } : { type, tenant });
+  /** @type {Record<string, string>} */
+  const query = search ? { search } : { type, tenant };
+  const isShown = await results.follow(
+    (Boolean(search) || isNewest) && ((get, last) => (last ? update(get, last) : start(get, query))),
+  );
+  if (!isShown || !results.answer) return;
+  const { found } = results.answer;
+  if (!results.answer.query.search && search) return amend({ ...NO_SEARCH, events: 'newest', type: search });
+  const [only, ...others] = found.events;
+  // A search has no range if it has found the id.
+  if (only && !others.length && !found.searched) openEvent(only);
+  await goBack(results.answer, found.searched?.whole_outbox ? 0 : ENOUGH);
 }
 
-/**
- * @param {Record<string, string>} query
- * @returns {Promise<Listing | undefined>}
- */
-const request = (query) => ask({ ...FIND, path: `events?${new URLSearchParams(query)}` });
-
 /** @param {Record<string, string>} query */
-async function start(query) {
-  const own = started;
-  fill('lookup-note', tag('progress', { 'aria-label': 'Searching' }));
-  try {
-    const found = await request(query);
-    if (own !== started) return;
-    if (!found) return fill('lookup-note');
-    const search = { query, found, isRunning: true };
-    current = search;
-    const [only, ...others] = found.events;
-    // A search has no range if it has found the id.
-    if (only && !others.length && !found.searched) openEvent(only);
-    await goBack(search, found.searched?.whole_outbox ? 0 : ENOUGH);
-  } catch (error) {
-    if (own === started) fill('lookup-note', wrong(messageOf(error)));
+const pathOf = (query) => `events?${new URLSearchParams(query)}`;
+
+/**
+ * @param {Get} get
+ * @param {Record<string, string>} query
+ * @returns {Promise<Search | undefined>}
+ */
+async function start(get, query) {
+  /** @type {Listing | undefined} */
+  const found = await get(pathOf(query));
+  if (!found) return undefined;
+  if (query.search && TYPE.test(query.search) && !found.events.length && !found.timers.length) {
+    const ofType = { type: query.search };
+    /** @type {Listing | undefined} */
+    const typed = await get(pathOf(ofType));
+    // Further back, the text is looked for as a type only if it cannot be an id or an aggregate.
+    const isNoId = found.searched?.whole_outbox || !found.searched?.before;
+    if (typed?.events.length || (isNoId && typed?.searched?.before))
+      return { query: ofType, found: typed, isRunning: false };
   }
+  return { query, found, isRunning: false };
 }
 
 /**
@@ -94,10 +106,12 @@ async function goBack(search, enough) {
   const began = performance.now();
   search.isRunning = true;
   try {
-    while (search === current && search.isRunning && found.searched?.before && found.events.length < enough) {
-      show(search);
-      const older = await request({ ...query, before: String(found.searched.before) });
+    while (search === results.answer && search.isRunning && found.searched?.before && found.events.length < enough) {
+      draw();
+      /** @type {Listing | undefined} */
+      const older = await read(pathOf({ ...query, before: String(found.searched.before) }), FIND);
       if (!older) break;
+      if (search === results.answer) results.error = undefined;
       // The first answer had all that the outbox knows.
       found.searched = older.searched && { ...older.searched, whole_outbox: found.searched.whole_outbox };
       const known = new Set(found.events.map(keyOf));
@@ -108,27 +122,53 @@ async function goBack(search, enough) {
       if (performance.now() - began > PATIENCE) break;
     }
   } catch (error) {
-    found.warnings.push(messageOf(error));
+    if (search === results.answer) results.error = /** @type {Error} */ (error);
   }
   search.isRunning = false;
-  show(search);
+  draw();
 }
 
 /**
- * Reads the newest part of the list again. A repair also lets the events continue that have waited behind it.
+ * Reads what has become of the listed events. Only an aggregate gains new ones: of the newest events, any number may
+ * be newer by now, and a list must have no hole.
+ * @param {Get} get
  * @param {Search} search
  */
-async function refresh(search) {
-  const fresh = await request(search.query);
-  if (!fresh) return;
+async function update(get, search) {
   const { query, found } = search;
+  const isOpen = (/** @type {Summary} */ event) => steps(event, null).some(({ state }) => !SETTLED.includes(state));
+  let left = found.events.filter((event) => event.sequence && (isOpen(event) || found.unread.length));
+  /** @type {Listing[]} */
+  const parts = [];
+  /** @param {Record<string, string>} range */
+  const readPart = async (range) => {
+    /** @type {Listing | undefined} */
+    const part = await get(pathOf({ ...query, ...range }));
+    const covered = new Set(part?.events.map(keyOf));
+    left = part ? left.filter((event) => !covered.has(keyOf(event))) : [];
+    if (part) parts.push(part);
+  };
+  if (query.search) await readPart({});
+  for (let count = 0; count < OLDER_PARTS && left.length; count += 1) {
+    await readPart({ before: String((left.pop()?.sequence ?? 0) + 1) });
+  }
+  const [first] = parts;
+  if (!first) return undefined;
   const listed = new Set(found.events.map(keyOf));
-  // Any number of events may be newer by now, and a list must have no hole.
-  const changed = fresh.events.filter((event) => query.search || listed.has(keyOf(event)));
-  const replaced = new Set(changed.map(keyOf));
-  const others = found.events.filter((event) => !replaced.has(keyOf(event)));
-  Object.assign(found, { events: merged(others, changed), timers: fresh.timers, relay: fresh.relay });
-  show(search);
+  const fresh = new Map(parts.flatMap(({ events }) => events).map((event) => [keyOf(event), event]));
+  const changed = [...fresh.values()].filter((event) => query.search || listed.has(keyOf(event)));
+  // An event keeps its place, unless it has reached the stream meanwhile.
+  const kept = found.events.flatMap((event) => {
+    const now = fresh.get(keyOf(event)) ?? event;
+    return now.sequence === event.sequence ? [now] : [];
+  });
+  const events = merged(
+    changed.filter((event) => !kept.includes(event)),
+    kept,
+  );
+  const { timers, relay, unread, warnings } = first;
+  Object.assign(found, { events, timers, relay, unread, warnings });
+  return search;
 }
 
 /**
@@ -153,9 +193,12 @@ function merged(added, others) {
   return all;
 }
 
-/** @param {Search} search */
-function show(search) {
-  if (search !== current) return;
+function show() {
+  const search = results.answer;
+  if (!search) {
+    fill('lookup-result', failure(results));
+    return fill('lookup-note', results.isStarting && tag('progress', { 'aria-label': 'Searching' }));
+  }
   const { events, timers, searched, unread, warnings } = search.found;
   const rows = [...events.map((event) => eventRow(search, event)), ...timers.map(timerRow)];
   // An aggregate is read as a story, from its beginning.
@@ -164,6 +207,7 @@ function show(search) {
   const faults = [...unread.map((why) => `not every consumer and target could be read: ${why}`), ...warnings];
   fill(
     'lookup-result',
+    failure(results),
     table(['Event', 'When', 'Outcome', ''], rows) || (!search.isRunning && tag('p', {}, none)),
     ...faults.map((fault) => tag('p', {}, wrong(fault))),
   );
@@ -177,7 +221,7 @@ function nothingFound(text) {
   const advice =
     id && id !== text
       ? `For aggregates of all types, search only for its id: ${id}`
-      : 'Enter an event id, an aggregate such as order/42 or 42, or a type pattern such as order.*';
+      : 'Enter an event id, an aggregate such as order/42 or 42, or a type such as order.created or order.*';
   return `No event and no timer was found. ${advice}`;
 }
 
@@ -247,7 +291,7 @@ function howFar(search, { back_to: backTo, messages, of, before, whole_outbox: w
 /** Lets the forms and the address start searches. */
 export function connectSearch() {
   addView(Object.keys(NO_SEARCH), follow);
-  connectEvent(async () => current && refresh(current));
+  onChange(show);
   byId('lookup').addEventListener('submit', (submitted) => {
     submitted.preventDefault();
     find(input('lookup-id').value.trim());

@@ -5,7 +5,7 @@ import { command, timed } from './values.js';
 
 /** @import { RelayAnswer, Step, Summary, Timer, WayStep } from './types.d.ts' */
 
-const FINE = ['scheduled', 'stored', 'replayed', 'committed', 'done', 'sending'];
+const FINE = ['scheduled', 'stored', 'replayed', 'committed', 'done', 'sending', 'discarded'];
 const REPUBLISH = 'If its type or tenant is wrong, correct the code that publishes it, and publish the event again.';
 
 /**
@@ -23,7 +23,11 @@ export const isTrouble = ({ state, hint }) =>
 export function steps(event, relay) {
   const { consumers, targets, unwanted } = event;
   /** @type {(part: 'consumer' | 'target') => (step: Step) => WayStep} */
-  const of = (part) => (step) => ({ ...step, part, title: `${part} ${step.name}` });
+  const of = (part) => (step) => {
+    // Only a dead letter that is still open has a number.
+    const state = step.state === 'dead' && !step.letter ? 'discarded' : step.state;
+    return { ...step, state, part, title: `${part} ${step.name}` };
+  };
   /** @type {WayStep[]} */
   const nobody = unwanted
     ? [{ part: 'stream', name: '', title: 'consumers and targets', state: 'unwanted', what: unwanted, hint: REPUBLISH }]
@@ -43,6 +47,19 @@ function relayStep({ state, meaning, dead_letter: letter, other_stream: stream }
   if (letter?.state === 'dead') {
     const what = `dead letter ${letter.letter}: ${letter.error}`;
     return { ...step, state: 'dead', what, letter: letter.letter, hint: command(`dead-letters show ${letter.letter}`) };
+  }
+  if (letter?.state === 'parked') {
+    return {
+      ...step,
+      state: 'waiting',
+      what: 'behind a dead letter of its aggregate',
+      hint: command('dead-letters list'),
+    };
+  }
+  if (letter?.state === 'retry')
+    return { ...step, state: 'retry', what: `dead letter ${letter.letter} will be retried` };
+  if (letter?.state === 'discarded' && state === 'dead-lettered') {
+    return { ...step, state: 'discarded', what: `dead letter ${letter.letter} was discarded` };
   }
   if (letter) return { ...step, what: `dead letter ${letter.letter}, ${letter.state}: ${letter.error}` };
   if (state !== 'pending' || !relay || relay.ready) return step;

@@ -2,8 +2,8 @@
 // The timers that wait, the next one first.
 
 import { addView, go } from './address.js';
-import { ask } from './ask.js';
-import { byId, fill, input, messageOf, table, tag, wrong } from './dom.js';
+import { byId, failure, fill, input, table, tag, wrong } from './dom.js';
+import { onChange, Source } from './state.js';
 import { isTrouble, timerStep } from './steps.js';
 import { number, timed } from './values.js';
 
@@ -13,34 +13,31 @@ const LIST = { title: 'List the timers', what: 'Timers are shown only with the t
 /** Each is a parameter of the route. With the prefix `timer-`, it is a field of the form and a key of the address. */
 const FILTERS = ['type', 'aggregate', 'tenant'];
 
-/** Counts the requests, so that the late answer to an earlier one is dropped. */
-let started = 0;
+/** @type {Source<TimerListing>} */
+const listing = new Source(LIST);
+let query = new URLSearchParams();
 
 /** @param {URLSearchParams} address */
-async function show(address) {
-  const [own, isOpen] = [++started, address.has('timers')];
+function follow(address) {
+  const isOpen = address.has('timers');
   byId('timers').hidden = !isOpen;
   byId('timers-toggle').setAttribute('aria-expanded', String(isOpen));
-  const query = new URLSearchParams();
+  query = new URLSearchParams();
   for (const name of FILTERS) {
     input(`timer-${name}`).value = address.get(`timer-${name}`) ?? '';
     if (address.get(`timer-${name}`)) query.set(name, input(`timer-${name}`).value);
   }
-  fill('timer-table');
-  if (!isOpen) return;
-  try {
-    /** @type {TimerListing | undefined} */
-    const found = await ask({ ...LIST, path: `timers?${query}` });
-    if (!found || own !== started) return;
-    const { timers, total } = found;
-    const how = 'Enter an aggregate such as order/42 or 42, and a type such as order.overdue or order.*';
-    const none = query.size ? `No pending timer matches. ${how}` : 'There are no pending timers.';
-    const more = total > timers.length && `These are the next ${number(timers.length)} of ${number(total)} timers.`;
-    const rows = table(['Timer', 'Due', 'Repeats', 'State'], timers.map(row));
-    fill('timer-table', rows || tag('p', {}, none), more && tag('p', {}, more));
-  } catch (error) {
-    if (own === started) fill('timer-table', tag('p', {}, wrong(messageOf(error))));
-  }
+  return listing.follow(isOpen && `timers?${query}`);
+}
+
+function show() {
+  if (!listing.answer) return fill('timer-table', failure(listing));
+  const { timers, total } = listing.answer;
+  const how = 'Enter an aggregate such as order/42 or 42, and a type such as order.overdue or order.*';
+  const none = query.size ? `No pending timer matches. ${how}` : 'There are no pending timers.';
+  const more = total > timers.length && `These are the next ${number(timers.length)} of ${number(total)} timers.`;
+  const rows = table(['Timer', 'Due', 'Repeats', 'State'], timers.map(row));
+  fill('timer-table', failure(listing), rows || tag('p', {}, none), more && tag('p', {}, more));
 }
 
 /** @param {WaitingTimer} timer */
@@ -58,7 +55,8 @@ function row(timer) {
 
 /** Lets the button, the form and the address open the list. */
 export function connectTimers() {
-  addView(['timers', ...FILTERS.map((name) => `timer-${name}`)], show);
+  addView(['timers', ...FILTERS.map((name) => `timer-${name}`)], follow);
+  onChange(show);
   /** @param {boolean} isOpen */
   const change = (isOpen) => {
     const typed = FILTERS.map((name) => [`timer-${name}`, isOpen ? input(`timer-${name}`).value.trim() : null]);

@@ -12,6 +12,7 @@ export interface Status {
   standby?: boolean;
   actions?: boolean;
   paused?: { by: string; reason: string | null; at: string } | null;
+  polling?: boolean;
   lag_bytes?: number | null;
   dispatch?: { consumers: Dispatched[] };
   source?: { fault: { code: string; message: string } | null };
@@ -66,6 +67,7 @@ export interface Consumer {
   fair?: boolean;
   handlers?: Handler[];
   paused_types?: string[];
+  pause_notes?: Record<string, string>;
   unprocessed?: Unprocessed | null;
 }
 
@@ -94,12 +96,15 @@ export interface DurableConsumer {
 export interface Target {
   name: string;
   tenant_id: string | null;
+  all_tenants: boolean;
   host: string | null;
   state: string;
   paused: boolean;
   pause_cause: 'gone' | 'outage' | null;
+  pause_note?: string;
   delivered: number;
   waiting: number;
+  waiting_since: string | null;
   dead_letters: number;
   last_failure_at: string | null;
   last_reason: string | null;
@@ -135,6 +140,7 @@ export interface Letter {
 export interface LetterDetails extends Letter {
   headers: string | null;
   payload?: string | null;
+  hint?: string;
   stack: string | null;
   last_tries: { attempt: number; at: string; error: string }[];
   history: { at: string; by: string; did: string; reason?: string }[];
@@ -150,6 +156,7 @@ export interface Step {
   letter?: number | null;
   behind?: string | null;
   resume?: string | null;
+  paused?: boolean;
 }
 
 // Not a part of an answer: a step of any part, as the page shows it.
@@ -233,6 +240,13 @@ export interface Trace extends Summary {
   warnings: string[];
   headers?: string | null;
   payload?: string | null;
+}
+
+// Not a part of an answer: the texts of the dialog that asks for the token.
+export interface Prompt {
+  title: string;
+  what: string;
+  verb: string;
 }
 
 export interface Verdict {

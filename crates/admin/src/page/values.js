@@ -22,13 +22,16 @@ export function duration(seconds) {
   return parts.map((part, index) => (part ? part + 'dhms'[index] : '')).join('');
 }
 
-export const clockTime = (date) => date.toLocaleTimeString([], { hourCycle: 'h23' });
-export const dated = (date) => `${date.toLocaleDateString([], { dateStyle: 'medium' })}, ${clockTime(date)}`;
+/** All times are in UTC, because those within the program's messages are. */
+export const clockTime = (date) => `${date.toISOString().slice(-13, -5)} UTC`;
+const day = (date) => date.toISOString().split('T')[0];
+export const dated = (date) => `${day(date)} ${clockTime(date)}`;
 
 /** Writes a time such as 2026-12-17T06:40:18Z, with its day where that is not today. */
 export function timed(text) {
   const date = new Date(text);
-  return date.toDateString() === new Date().toDateString() ? clockTime(date) : dated(date);
+  if (Number.isNaN(date.getTime())) return text;
+  return day(date) === day(new Date()) ? clockTime(date) : dated(date);
 }
 
 /** Bytes between two positions such as 0/16B3748. */
@@ -46,10 +49,22 @@ const ACTING = /[\0-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-
 /** Writes a text of users so that it shows all that it has, and cannot reorder the text around it. */
 export const plain = (text) => text.replace(ACTING, (character) => `\\u{${character.charCodeAt(0).toString(16)}}`);
 
-/** Sets a text where it is another one: what does not change is left alone, and can be selected. */
+/** Replaces only the characters of a text node that differ, so that the others stay selected. */
+export function rewrite(node, text) {
+  const old = node.data;
+  if (old === text) return;
+  const shorter = Math.min(old.length, text.length);
+  let [start, end] = [0, 0];
+  while (start < shorter && old[start] === text[start]) start += 1;
+  while (start + end < shorter && old.at(-1 - end) === text.at(-1 - end)) end += 1;
+  node.replaceData(start, old.length - start - end, text.slice(start, text.length - end));
+}
+
+/** Sets the text of an element that has no other content. */
 export function set(element, text) {
   const shown = plain(text ?? '');
-  if (element.textContent !== shown) element.textContent = shown;
+  if (shown && element.firstChild) rewrite(element.firstChild, shown);
+  else element.textContent = shown;
 }
 
 let commandFlags = '';

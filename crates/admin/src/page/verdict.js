@@ -2,12 +2,17 @@
 // The headline. It is green only if this process and every part that it can see are.
 
 import { byId } from './dom.js';
+import { pausesOf } from './problems.js';
 import { PARTS } from './relay.js';
 import { bytes, number, set, timed } from './values.js';
 
 /** @import { Overview, Status, Verdict } from './types.d.ts' */
 
 let said = '';
+
+/** @param {NonNullable<Status['paused']>} paused */
+export const pausedBy = ({ by, at, reason }) =>
+  `${by} since ${timed(at)}${reason ? `: ${reason.replace(/\.$/, '')}` : ''}`;
 
 /**
  * @param {Status} status
@@ -17,9 +22,11 @@ let said = '';
 export function judge(status, overview) {
   const { paused } = status;
   if (paused) {
-    const why = paused.reason ? `: ${paused.reason.replace(/\.$/, '')}` : '';
-    const waits = `${bytes(status.lag_bytes)} of WAL is waiting until the relay is resumed.`;
-    return { state: 'paused', title: 'Paused', reason: `By ${paused.by} since ${timed(paused.at)}${why}. ${waits}` };
+    // A paused relay that polls does not look at the table, so it cannot say how much waits there.
+    const waits = status.polling
+      ? 'New events wait in the outbox table'
+      : `${bytes(status.lag_bytes)} of WAL is waiting`;
+    return { state: 'paused', title: 'Paused', reason: `By ${pausedBy(paused)}. ${waits} until the relay is resumed.` };
   }
   const standby = status.standby || status.code === 'slot-active';
   if (!status.ready && !standby) {
@@ -33,7 +40,8 @@ export function judge(status, overview) {
     const isStuck = problems.some((problem) => problem.condition === 'stuck');
     const names = [...new Set(problems.map(({ part, name }) => `${part} ${name}`.trim()))];
     const others = names.length > 4 ? ` and ${number(names.length - 4)} more` : '';
-    const title = isStuck ? 'Events are stuck' : 'Events are late or failing';
+    const isPaused = problems.every((problem) => pausesOf(problem, overview).length);
+    const title = isStuck ? 'Events are stuck' : isPaused ? 'Partly paused' : 'Events are late or failing';
     return {
       state: isStuck ? 'not-ready' : 'attention',
       title,

@@ -50,7 +50,7 @@ export function way({ stages, read_at: readAt }) {
     const title = tag('b', {}, `${stage.part} ${stage.name}`);
     return tag(
       'li',
-      { 'data-condition': stage.condition },
+      { 'data-condition': stage.condition, 'data-key': `${stage.part} ${stage.name}` },
       title,
       tag('em', {}, stage.state),
       tag('span', {}, figures || '–'),

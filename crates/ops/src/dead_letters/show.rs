@@ -86,11 +86,6 @@ pub struct FailedTry {
 }
 
 impl DeadLetters<'_> {
-    /// Reads one dead letter.
-    pub fn show(&self, request: ShowRequest) -> Operation<'_, Details> {
-        Box::pin(async move { Ok(self.explain(request).await?.map(|explained| explained.details)) })
-    }
-
     /// Reads one dead letter, and says how to fix it.
     pub fn explain(&self, ShowRequest { number, values, save }: ShowRequest) -> Operation<'_, ExplainedDeadLetter> {
         Box::pin(async move {

@@ -32,6 +32,9 @@ pub struct EffectStep {
     pub behind: Option<String>,
     /// The type or pattern that has to be resumed so that the event is tried; `*` for the consumer or target itself.
     pub resume: Option<String>,
+    /// Whether the target to resume is paused. Resuming any other target only makes it retry at once.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
 }
 
 /// The processing state of an event in a consumer or target. Scripts rely on the names.
@@ -76,7 +79,18 @@ impl From<Problem> for WaitReason {
 impl EffectStep {
     pub(super) fn new(name: &str, state: StepState, what: impl Into<String>) -> Self {
         let (name, what) = (name.to_owned(), what.into());
-        Self { name, database: None, state, what, hint: None, attempts: None, letter: None, behind: None, resume: None }
+        Self {
+            name,
+            database: None,
+            state,
+            what,
+            hint: None,
+            attempts: None,
+            letter: None,
+            behind: None,
+            resume: None,
+            paused: false,
+        }
     }
 
     /// Describes an event that has not been attempted.

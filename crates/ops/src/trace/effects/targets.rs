@@ -121,6 +121,7 @@ impl Deliverer<'_> {
             }
             (EventProgress::Done, None) => EffectStep::new(name, StepState::Done, "accepted"),
         };
+        let step = EffectStep { paused: step.resume.is_some() && target.state == "paused", ..step };
         // If no deliverer runs, that is the real reason why an event waits, or seems to be in flight.
         if self.is_running || !matches!(step.state, StepState::Waiting | StepState::Sending) {
             return Some(step);
