@@ -218,8 +218,12 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
         let (named_by_preset, named_by_user): (Vec<&str>, Vec<&str>) =
             optional.partition(|name| assumed.iter().any(|one| one == name));
         let subject_columns = route.template_of(&table.to_string()).columns();
+        // Without its column, a rule would publish the events that it is meant to drop. But with several sources, it
+        // may be meant for only some of them.
+        let is_only_source = outbox.tables.len() == 1 && outbox.message_prefix.is_none();
+        let drop_columns = route.drop_columns_of(&table.to_string()).into_iter().filter(|_| is_only_source);
         let mut all: Vec<String> = Vec::new();
-        for name in columns.required().chain(named_by_user).chain(subject_columns) {
+        for name in columns.required().chain(named_by_user).chain(subject_columns).chain(drop_columns) {
             if !all.iter().any(|known| known == name) {
                 all.push(name.to_owned());
             }

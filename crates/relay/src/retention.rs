@@ -380,6 +380,7 @@ pub fn clean_up<'a>(
         xid: table.columns.xid.as_deref(),
         created_at,
         zone: &table.columns.created_at_zone,
+        not_before: table.columns.not_before.as_deref(),
         keep,
         since: config.retention.rows_since,
         until: None,

@@ -1,7 +1,7 @@
 //! Rows that a poller would send only at a later time.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{found, newest, repair, run_cli, sql_on, until_true};
+use waljet_integration::{fails, found, newest, repair, run_cli, sql_on, until_true};
 use waljet_testbed::Rig;
 
 use super::{events, header};
@@ -76,4 +76,18 @@ async fn a_repair_publishes_no_row_early() -> Result<()> {
     // The exit code reports the dead letter.
     let _ = repair(&rig, &[]).await;
     has(&rig, &["now"], "later").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn beside_a_poller_the_rule_needs_its_column_and_the_cleanup_keeps_the_rows_that_are_not_due() -> Result<()> {
+    let mut rig = shop("timestamptz").await?;
+    rig.set_raw("route.rules", r#"[{ column = "for_waljet", values = ["f"], drop = true }]"#)?;
+    fails(&rig, &["init"], 1, "column-missing").await?.says(&["for_waljet"]);
+    sql_on(&rig, "ALTER TABLE outbox ADD for_waljet boolean DEFAULT false").await?;
+    for (key, value) in [("retention.mode", "delete"), ("retention.keep", "0s"), ("retention.interval", "200ms")] {
+        rig.set(key, value)?;
+    }
+    rig.up().await?;
+    write(&rig, "('later', now() + '1 day'), ('past', now() - interval '1 day'), ('none', NULL)").await?;
+    until_true(&rig, "(SELECT string_agg(aggregate_id, ' ') FROM outbox) = 'later'").await
 }

@@ -160,12 +160,23 @@ impl Route {
     /// Returns the additional columns that the subjects and rules of a table may use.
     #[must_use]
     pub fn columns_of(&self, table: &str) -> Vec<&str> {
-        let rules = self.rules.iter().filter(|rule| {
-            rule.events.table.is_empty() || rule.events.table.iter().any(|one| matches_pattern(one, table))
-        });
+        let rules = self.rules_of(table);
         let matched = rules.clone().filter_map(|rule| rule.events.column.as_ref()).map(|(name, _)| name.as_str());
         let all = rules.filter_map(|rule| rule.subject.as_ref()).chain([self.template_of(table)]);
         all.flat_map(Template::columns).chain(matched).collect()
+    }
+
+    /// Returns the columns by which rules drop the events of a table.
+    #[must_use]
+    pub fn drop_columns_of(&self, table: &str) -> Vec<&str> {
+        let dropping = self.rules_of(table).filter(|rule| rule.subject.is_none());
+        dropping.filter_map(|rule| rule.events.column.as_ref()).map(|(name, _)| name.as_str()).collect()
+    }
+
+    fn rules_of(&self, table: &str) -> impl Iterator<Item = &Rule> + Clone {
+        self.rules.iter().filter(move |rule| {
+            rule.events.table.is_empty() || rule.events.table.iter().any(|one| matches_pattern(one, table))
+        })
     }
 
     /// Returns the template of a table's events that no rule applies to.

@@ -56,6 +56,8 @@ pub struct CleanUp<'a> {
     pub created_at: Option<&'a str>,
     /// The zone of that column. If it is unknown, rows are kept until they are old enough in every zone.
     pub zone: &'a ColumnZone,
+    /// The column with a row's due time. A poller beside the relay still needs a row that is due later.
+    pub not_before: Option<&'a str>,
     /// How long rows are kept.
     pub keep: Duration,
     /// Rows that were written before this time stay. It needs `created_at`.
@@ -91,6 +93,10 @@ impl CleanUp<'_> {
             all.push(format!("{} < {}", quote_ident(created_at), earliest_value_at(self.zone, &self.cut_off())));
             let is_later = |since| format!("{} >= {}", quote_ident(created_at), timestamptz(since));
             all.extend(self.since.map(is_later));
+        }
+        if let Some(due) = self.not_before.map(quote_ident) {
+            // This column need not have the type of `created_at`, so allow for any zone.
+            all.push(format!("({due} < {}) IS NOT FALSE", earliest_value_at(&ColumnZone::Unknown, &self.cut_off())));
         }
         if !self.dead.is_empty() {
             let dead = array_literal(self.dead.iter().copied().map(Some));
@@ -446,6 +452,7 @@ mod tests {
             xid: Some("xid"),
             created_at: Some("at"),
             zone: &ColumnZone::Exact,
+            not_before: None,
             keep: Duration::from_secs(90),
             stored: "5:9:6",
             since: None,

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use waljet_pgoutput::Oid;
 
 use super::{ColumnTemplate, Format, HeaderTemplate, Placeholder, Segment, TemplatePart};
-use crate::EventError;
 use crate::message::{json, row_headers};
+use crate::{EventError, TimeZone};
 
 /// The classes of PostgreSQL types that templates tell apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +68,8 @@ pub(crate) struct ColumnValue<'a> {
     pub(crate) text: Cow<'a, str>,
     /// `None` in a dead letter that was stored before a template used the column.
     pub(crate) column_type: Option<ColumnType>,
+    /// The configured zone of a `timestamp`.
+    pub(crate) zone: Option<&'a TimeZone>,
 }
 
 /// Returns the value of a column by its name, or `None` for NULL.
@@ -151,12 +153,12 @@ impl Placeholder {
     }
 
     /// Returns the unescaped text that replaces the placeholder.
-    fn text<'a>(&self, ColumnValue { text, column_type }: ColumnValue<'a>) -> Result<Cow<'a, str>, EventError> {
+    fn text<'a>(&self, ColumnValue { text, column_type, zone }: ColumnValue<'a>) -> Result<Cow<'a, str>, EventError> {
         let text = match (self.format, column_type, &*text) {
             (Format::Text, ..) | (_, Some(ColumnType::Json), _) => return Ok(text),
             (_, Some(ColumnType::Boolean), "t") => "true".into(),
             (_, Some(ColumnType::Boolean), "f") => "false".into(),
-            (_, Some(ColumnType::Timestamp), _) => rfc3339(&text).map_or(text, Cow::Owned),
+            (_, Some(ColumnType::Timestamp), _) => rfc3339(&text, zone).map_or(text, Cow::Owned),
             _ => text,
         };
         if self.format == Format::Json && !json::is_valid(text.as_bytes()) {
@@ -187,10 +189,15 @@ fn write_string(text: &str, out: &mut Vec<u8>) {
 }
 
 /// Converts a timestamp such as `2026-11-18 11:06:40.12+00`. Every session sets `DateStyle` to ISO and `TimeZone` to
-/// GMT, and a timestamp without a time zone is taken as UTC.
+/// GMT, and a timestamp without a time zone is in `zone`, or else in UTC.
 ///
 /// Returns `None` for what RFC 3339 cannot express: infinity, and years before 1 or after 9999.
-fn rfc3339(timestamp: &str) -> Option<String> {
+fn rfc3339(timestamp: &str, zone: Option<&TimeZone>) -> Option<String> {
+    if let Some(zone) = zone.filter(|zone| **zone != TimeZone::UTC) {
+        let padded = waljet_event::headers::commit_time(zone.instant(timestamp)?)?;
+        // As PostgreSQL does, leave out the zeros at the end of the fraction.
+        return Some([padded.strip_suffix('Z')?.trim_end_matches('0').trim_end_matches('.'), "Z"].concat());
+    }
     let (date, time) = timestamp.strip_suffix("+00").unwrap_or(timestamp).split_once(' ')?;
     let is_time = time.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b':' | b'.'));
     (date.len() == "2026-11-18".len() && is_time).then(|| [date, "T", time, "Z"].concat())

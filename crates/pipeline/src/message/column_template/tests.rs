@@ -125,6 +125,20 @@ fn a_single_placeholder_keeps_the_type_of_its_column() {
 }
 
 #[test]
+fn a_timestamp_is_converted_from_the_configured_zone() {
+    let mut relay = TestRelay::new(r#"["{column.value}","{column.value:text}"]"#, Vec::new());
+    relay.0.origins[0].columns.time_zone = crate::TimeZone::named("America/Chicago");
+    for (type_oid, value, expected) in [
+        (TIMESTAMP, "2026-11-18 11:06:40", "2026-11-18T17:06:40Z"),
+        (TIMESTAMPTZ, "2026-11-18 11:06:40.12+00", "2026-11-18T11:06:40.12Z"),
+        (TIMESTAMP, "infinity", "infinity"),
+    ] {
+        let (body, _) = relay.render(&[("payload", TEXT, None), ("value", type_oid, Some(value.as_bytes()))]).unwrap();
+        assert_eq!(body, format!(r#"["{expected}","{value}"]"#));
+    }
+}
+
+#[test]
 fn formats_and_surrounding_text_decide_between_a_string_and_json() {
     for (template, type_oid, value, expected) in [
         (r#"["{column.id}","{column.id:text}"]"#, TEXT, "", r#"[7,"7"]"#),

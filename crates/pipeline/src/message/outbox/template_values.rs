@@ -166,7 +166,7 @@ impl<'a> TemplateInput<'a> {
         if self.row.is_none() && column_type == Some(ColumnType::Json) && !json::is_valid(bytes) {
             return Err(EventError::NotJson(column.to_owned(), "its type is json or jsonb"));
         }
-        Ok(Some(ColumnValue { text, column_type }))
+        Ok(Some(ColumnValue { text, column_type, zone: names.time_zone.as_ref() }))
     }
 
     /// Reads the type and the value of a column from the event's context.
