@@ -18,6 +18,8 @@ pub const PROTOCOL: Code = Code::retry("broken-protocol");
 pub const MODE_CHANGE: Code = Code::retry("publish-mode-change");
 /// A column of a row cannot be read.
 pub(crate) const ROW_UNREADABLE: Code = Code::dead_letter("row-unreadable");
+/// A transaction updated a row whose event had already left.
+pub(crate) const ROW_UPDATED_LATE: Code = Code::dead_letter("row-updated-late");
 /// A logical message with the prefix of events is not an event.
 pub(crate) const MESSAGE_UNREADABLE: Code = Code::dead_letter("message-unreadable");
 /// A column that every event needs is empty.
@@ -143,6 +145,14 @@ pub const CODES: &[(Code, &str)] = &[
          a transaction. The relay confirms nothing after that point, and reconnects with backoff. Either something \
          other than PostgreSQL responds at the address, or this is a bug. Check the address. If it is correct, please \
          report the bug, with the PostgreSQL version.",
+    ),
+    (
+        ROW_UPDATED_LATE,
+        "A transaction inserted an outbox row and [updated it](messages.md#rows-that-their-transaction-updates) after \
+         the relay had passed the event on, because the transaction was very large or had altered the table. The \
+         stream has the inserted values, and the dead letter has the committed ones. It has only the id if PostgreSQL \
+         did not repeat a large value. If the update has changed the event, publish the committed row with \
+         `waljet replay --id ID --yes`. Then discard the dead letter.",
     ),
     (
         ROW_UNREADABLE,

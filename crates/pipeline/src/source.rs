@@ -117,6 +117,11 @@ pub enum Frame {
     },
     /// A snapshot of the visible rows, taken independently of the replication stream.
     Horizon(SnapshotAtLsn),
+    /// The source keeps this many bytes of the open transaction in memory, because it may still update those rows.
+    Held {
+        /// The bytes so far.
+        bytes: usize,
+    },
     /// An event whose message is made already. Only a replay has these, in the order of the stream.
     Event(Arc<OutboundMessage>),
 }
@@ -136,7 +141,7 @@ pub enum SourceChange {
     /// The layout of a table's rows from here on. It comes before the first row of a connection, and after each change
     /// of the table.
     Layout(Box<TableLayout>),
-    /// A new row.
+    /// A new row, with the values that its transaction has committed, unless a `LateUpdate` follows.
     Insert {
         /// The table.
         table: Oid,
@@ -147,6 +152,13 @@ pub enum SourceChange {
     Update {
         /// The table.
         table: Oid,
+    },
+    /// A changed row whose `Insert` in the same transaction was already returned with earlier values.
+    LateUpdate {
+        /// The table.
+        table: Oid,
+        /// The new values. Unchanged ones that are stored out of line may be missing.
+        row: Tuple,
     },
     /// A deleted row.
     Delete {

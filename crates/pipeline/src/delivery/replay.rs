@@ -240,7 +240,7 @@ pub async fn survey<S: ChangeSource>(
                 progress(wal_end);
                 continue;
             }
-            Frame::Horizon(_) => continue,
+            Frame::Horizon(_) | Frame::Held { .. } => continue,
             Frame::Change { change, size, .. } => assembler.handle_change(change, size)?,
             Frame::Event(message) => AssemblerStep::Event(message),
         };

@@ -243,7 +243,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         let mut batch = ItemBatch { items: Vec::new(), sink_task: items };
         while let Some(frame) = next {
             // The transactions up to here are complete, even if their position cannot be confirmed yet.
-            let mut complete_to = None;
+            let (mut complete_to, mut held) = (None, None);
             // Convert the frame before any await. Otherwise it would be copied into the state of the future.
             let step = match frame {
                 Ok(Frame::Change { wal_end, size, change }) => {
@@ -263,6 +263,10 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 }
                 Ok(Frame::Horizon(snapshot)) => {
                     self.checkpoint_writer.add_snapshot(snapshot);
+                    Ok(AssemblerStep::Nothing)
+                }
+                Ok(Frame::Held { bytes }) => {
+                    held = Some(bytes);
                     Ok(AssemblerStep::Nothing)
                 }
                 Ok(Frame::Event(message)) => Ok(AssemblerStep::Event(message)),
@@ -285,6 +289,11 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                     batch.flush().await;
                     return Err(fault);
                 }
+            }
+            // Rows that the source holds share the window's memory, so it reads on only once they would fit.
+            if let Some(bytes) = held {
+                batch.reserve_capacity(&self.budget, bytes).await;
+                self.budget.release(1, bytes);
             }
             if let Some(complete_to) = complete_to {
                 self.unfinished.take_if(|commit_lsn| *commit_lsn <= complete_to);

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tracing::warn;
 use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_fault::Fault;
-use waljet_pgoutput::{Oid, Tuple, Xid};
+use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
 
 use crate::delivery::history::KnownHistory;
 use crate::message::compose::{ComposeOutcome, Composer, SubjectBy};
@@ -197,6 +197,7 @@ impl Assembler {
                 Ok(AssemblerStep::Nothing)
             }
             SourceChange::Update { table } => self.handle_non_event(&[table], Operation::Update),
+            SourceChange::LateUpdate { table, row } => self.handle_late_update(table, &row),
             SourceChange::Delete { table, key } => {
                 if let Some(Some(known)) = self.tables.get(&table)
                     && known.has_partitions()
@@ -297,6 +298,26 @@ impl Assembler {
             Err(error) => (Mapping::incomplete(origin, known.id_column, row), Some(error.clone())),
         };
         Ok(self.compose_event(index, row, due_later, (position, commit_time)))
+    }
+
+    /// Refuses the final values of a row whose event was returned with earlier ones, so that they become a dead letter.
+    #[cold]
+    fn handle_late_update(&mut self, table: Oid, row: &Tuple) -> Result<AssemblerStep, Fault> {
+        let (position, commit_time) = self.next_ordinal("an Update")?;
+        let Some(Some(known)) = self.tables.get(&table) else {
+            return Err(protocol_violation(&format!("an Update of relation {table} before its Relation")));
+        };
+        if !record_if_new(&mut self.last_returned, position) {
+            return Ok(AssemblerStep::Seen);
+        }
+        let (index, origin) = (known.origin, &self.composer.origins[known.origin]);
+        let lacks_values = row.iter().any(|value| value == ColumnValue::UnchangedToast);
+        let packed = match known.mapping.as_ref().map(|mapping| mapping.pack(origin, row)) {
+            Ok((packed, error)) if error.is_none() || !lacks_values => packed,
+            // Keep only the id. Otherwise a retry would publish NULL for a value that the server has omitted.
+            _ => Mapping::incomplete(origin, known.id_column, row),
+        };
+        Ok(self.compose_event(index, (packed, Some(EventError::UpdatedLate)), None, (position, commit_time)))
     }
 
     /// Handles a logical message. A transactional one counts as a change; any other belongs to no transaction.

@@ -127,7 +127,8 @@ impl ChangeSource for ReplaySource {
     async fn next(&mut self) -> Result<Frame, Fault> {
         let Some(session) = &mut self.session else { return Err(crate::source::replication::session::unconnected()) };
         let mut frame = session.next_frame().await;
-        while let Ok(Frame::Change { change: SourceChange::Insert { table, .. }, .. }) = &frame
+        while let Ok(Frame::Change { change, .. }) = &frame
+            && let SourceChange::Insert { table, .. } | SourceChange::LateUpdate { table, .. } = change
             && self.skipped_tables.contains(table)
         {
             frame = session.next_frame().await;

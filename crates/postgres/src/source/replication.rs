@@ -10,6 +10,7 @@
 mod batch;
 mod child_table_tracker;
 mod decode;
+mod final_rows;
 mod in_progress;
 mod pacing;
 pub(crate) mod publication_watch;

@@ -18,6 +18,12 @@ pub enum EventError {
     /// PostgreSQL did not send the value.
     #[error("column {0:?} contains an unchanged TOAST value, which PostgreSQL never sends for an insert")]
     UnchangedToast(String),
+    /// The event had left with the row's earlier values.
+    #[error(
+        "its transaction updated the row after the relay had passed the event on, so subscribers may get values that \
+         were never committed"
+    )]
+    UpdatedLate,
     /// The value came in binary form, and this type is not supported.
     #[error("column {0:?} came in binary form, which is not supported for its type")]
     Binary(String),
@@ -78,6 +84,7 @@ impl EventError {
             | Self::NotHex(_)
             | Self::NotInDeadLetter(_)
             | Self::Context => error::ROW_UNREADABLE,
+            Self::UpdatedLate => error::ROW_UPDATED_LATE,
             Self::Message(_) => error::MESSAGE_UNREADABLE,
             Self::Empty(_) => error::COLUMN_EMPTY,
             Self::ControlCharacter(_) => error::CONTROL_CHARACTER,
@@ -108,6 +115,11 @@ impl EventError {
             Self::NotInDeadLetter(column) => hint!(
                 "set both with {}, where TYPE is text, number, boolean, json, timestamp, bytea or null",
                 command(format!("dead-letters edit NUMBER --set column.{column}=VALUE --set column.{column}::type=TYPE"))
+            ),
+            Self::UpdatedLate => hint!(
+                "if the update has changed the event, publish the committed row with {}; then discard this dead letter, \
+                 and let the service insert the final values, or use smaller transactions",
+                command("replay --id ID --yes")
             ),
             Self::Message(_) => "write messages with waljet.emit, which waljet init installs, and discard this dead \
                 letter".into(),

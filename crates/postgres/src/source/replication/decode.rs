@@ -1,7 +1,8 @@
 //! Decodes `pgoutput` messages into the typed changes of a [`Source`](waljet_pipeline::ChangeSource).
 //!
 //! Messages are decoded when the pipeline takes them, not when they arrive. So the decoded values are still in the
-//! CPU's cache when they are used. Rows are slices of the received buffer.
+//! CPU's cache when they are used. Rows are slices of the received buffer. They wait in `FinalRows` for the end of
+//! their transaction, which may still update them.
 //!
 //! With `streaming = on`, the server also sends large transactions before their commit. `InProgress` buffers those
 //! messages, and returns them as an ordinary transaction at the commit. If that is not possible, the transaction is
@@ -15,6 +16,7 @@ use waljet_pipeline::error::UNDECODABLE;
 use waljet_pipeline::{Frame, SourceChange};
 
 use crate::domains::Domains;
+use crate::source::replication::final_rows::FinalRows;
 use crate::source::replication::in_progress::{Fallback, InProgress, StreamingOutcome};
 use crate::source::replication::relations::Relations;
 
@@ -23,6 +25,8 @@ use crate::source::replication::relations::Relations;
 pub(crate) struct ChangeDecoder {
     relations: Relations,
     domains: Domains,
+    /// The decoded changes that were not returned yet. Take those that are released before decoding another message.
+    pub(crate) final_rows: FinalRows,
     /// The commit LSN of the current transaction.
     commit_lsn: Lsn,
     /// A watermark: all transactions that were committed before this position have been returned to the pipeline.
@@ -67,7 +71,8 @@ impl ChangeDecoder {
         Some(in_progress.process(wal_end, data.clone(), &self.relations).map_err(undecodable))
     }
 
-    /// Decodes a message of a committed transaction. Returns `None` if it does not change rows or tables.
+    /// Decodes a message of a committed transaction. Returns `None` if it does not change rows or tables, or if
+    /// the change went into [`final_rows`](Self::final_rows).
     ///
     /// # Errors
     ///
@@ -79,15 +84,16 @@ impl ChangeDecoder {
             // Nearly all messages are new rows. Returning this one directly saves a copy.
             Ok(PgOutputMessage::Insert(Insert { relation, new })) => {
                 let change = SourceChange::Insert { table: relation, row: new };
-                return Some(Ok(Frame::Change { wal_end, size, change }));
+                return self.final_rows.push(wal_end, size, change).map(Ok);
             }
+            Ok(PgOutputMessage::Update(update)) => return self.final_rows.push_update(wal_end, size, &update).map(Ok),
             Ok(message) => self.convert_message(message),
             Err(error) => Err(undecodable(error)),
         };
-        Some(change.transpose()?.map(|change| Frame::Change { wal_end, size, change }))
+        change.transpose()?.map(|change| self.final_rows.push(wal_end, size, change)).transpose()
     }
 
-    /// Converts all messages except new rows.
+    /// Converts all messages except new and updated rows.
     fn convert_message(&mut self, message: PgOutputMessage) -> Result<Option<SourceChange>, Fault> {
         Ok(Some(match message {
             PgOutputMessage::Insert(insert) => SourceChange::Insert { table: insert.relation, row: insert.new },
@@ -106,7 +112,9 @@ impl ChangeDecoder {
                 if let Some(in_progress) = &mut self.in_progress {
                     in_progress.record_relation(&relation);
                 }
-                SourceChange::Layout(Box::new(self.domains.resolve(self.relations.layout(&relation, self.commit_lsn)?)))
+                let layout = self.domains.resolve(self.relations.layout(&relation, self.commit_lsn)?);
+                self.final_rows.describe(relation.oid, self.relations.row_key(&relation, &layout));
+                SourceChange::Layout(Box::new(layout))
             }
             PgOutputMessage::Update(update) => SourceChange::Update { table: update.relation },
             PgOutputMessage::Delete(delete) => {

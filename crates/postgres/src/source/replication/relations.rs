@@ -19,6 +19,7 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, if_present, text};
 use crate::error;
 use crate::options::SourceOptions;
+use crate::source::replication::final_rows::RowKey;
 use crate::sql::quote_literal;
 
 /// The outbox tables in the catalog.
@@ -34,6 +35,8 @@ pub(crate) struct Relations {
 struct OutboxRelation {
     /// The configured schema and name.
     name: String,
+    /// The configured column with the event id.
+    id: String,
     /// `None` if the table does not exist.
     oid: Option<Oid>,
     /// The partitions of the table. Rows may be sent under their names.
@@ -50,7 +53,11 @@ impl Relations {
         let mut tables: Vec<OutboxRelation> = options
             .tables
             .iter()
-            .map(|table| OutboxRelation { name: table.name.to_string(), ..OutboxRelation::default() })
+            .map(|table| OutboxRelation {
+                name: table.name.to_string(),
+                id: table.columns.first().cloned().unwrap_or_default(),
+                ..OutboxRelation::default()
+            })
             .collect();
         if tables.is_empty() {
             return Ok(Self::default());
@@ -156,6 +163,13 @@ impl Relations {
     /// Returns whether a relation belongs to no outbox table.
     pub(crate) fn is_unrelated(&self, relation: &Relation) -> bool {
         self.layout(relation, Lsn::ZERO).is_ok_and(|layout| layout.outbox.is_none())
+    }
+
+    /// Returns what identifies the rows of a relation with this layout; `None` unless it belongs to an outbox table.
+    pub(crate) fn row_key(&self, relation: &Relation, layout: &TableLayout) -> Option<RowKey> {
+        let table = self.tables.iter().find(|table| layout.outbox.as_ref() == Some(&table.name))?;
+        let is_id = |column: &ColumnLayout| column.name == table.id || column.now.as_ref() == Some(&table.id);
+        Some(RowKey::new(relation, layout.columns.iter().position(is_id), table.moves != Moves::Never))
     }
 
     /// Returns the columns of a relation, and the outbox table that it belongs to. `commit_lsn` is the position of the

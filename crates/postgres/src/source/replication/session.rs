@@ -78,7 +78,7 @@ pub(crate) struct ReplicationSession {
     unverified: Option<(SavepointCheck, Unverified)>,
     /// `None` in a replay, and if `wait_until_visible` is off.
     barrier: Option<VisibilityBarrier>,
-    /// The event that `barrier` holds back.
+    /// The event that `barrier` holds back. No later commit or keepalive may move the position past it.
     held: Option<Box<HeldEvent>>,
     changes: ChangeDecoder,
     start_options: SessionStart,
@@ -95,8 +95,6 @@ pub(crate) struct ReplicationSession {
 struct HeldEvent {
     wait: VisibilityWait,
     frame: Frame,
-    /// The rest of its batch. No later commit or keepalive may move the position past the event.
-    rest: std::vec::IntoIter<Received>,
 }
 
 /// The task that reads one connection. Dropping this closes the connection.
@@ -289,47 +287,59 @@ impl ReplicationSession {
             finished = barrier.finish_wait(&mut held.wait) => finished?,
             Some(Some(fault)) = ended => return Err(fault),
         }
-        Ok(self.held.take().map(|held| {
-            self.current = held.rest;
-            held.frame
-        }))
+        Ok(self.held.take().map(|held| held.frame))
     }
 
     /// Returns the next frame of the current batch. Returns `None` if the batch is used up, or if the rest of it must
     /// wait for a transaction to become visible or for the status of its savepoints.
     #[inline]
     pub(crate) fn next_buffered(&mut self) -> Option<Result<Frame, Fault>> {
+        if self.held.is_some() {
+            return None;
+        }
         loop {
-            let frame = match self.current.next()? {
-                Received::Message { wal_end, data } => match self.changes.process_streamed(wal_end, &data) {
-                    None => self.changes.decode(wal_end, data),
-                    Some(Ok(outcome)) => {
-                        self.apply_outcome(outcome);
-                        None
-                    }
-                    Some(Err(fault)) => Some(Err(fault)),
-                },
-                Received::Unrelated { count } => {
-                    Some(Ok(Frame::Change { wal_end: Lsn::ZERO, size: 0, change: SourceChange::Unrelated { count } }))
-                }
-                Received::Keepalive { wal_end } => {
-                    if !self.changes.in_transaction() {
-                        self.changes.returned = self.changes.returned.max(wal_end);
-                    }
-                    Some(Ok(Frame::Keepalive { wal_end }))
+            let frame = match self.changes.final_rows.pop() {
+                Some(released) => Some(Ok(released)),
+                None => {
+                    let received = self.current.next()?;
+                    self.process(received)
                 }
             };
-            // If this is the first event of a transaction that is not visible yet, hold it back with the rest of the
-            // batch. `next_frame` then waits for it.
+            // If this is the first event of a transaction that is not visible yet, hold it back with all that follows.
+            // `next_frame` then waits for it.
             if let (Some(barrier), Some(Ok(Frame::Change { change, .. }))) = (&mut self.barrier, &frame)
                 && let Some(wait) = barrier.start_wait_if_needed(change)
                 && let Some(Ok(frame)) = frame
             {
-                self.held = Some(Box::new(HeldEvent { wait, frame, rest: std::mem::take(&mut self.current) }));
+                self.held = Some(Box::new(HeldEvent { wait, frame }));
                 return None;
             }
             if frame.is_some() {
                 return frame;
+            }
+        }
+    }
+
+    /// Decodes what was received. Returns `None` if that results in no frame yet.
+    #[inline]
+    fn process(&mut self, received: Received) -> Option<Result<Frame, Fault>> {
+        match received {
+            Received::Message { wal_end, data } => match self.changes.process_streamed(wal_end, &data) {
+                None => self.changes.decode(wal_end, data),
+                Some(Ok(outcome)) => {
+                    self.apply_outcome(outcome);
+                    None
+                }
+                Some(Err(fault)) => Some(Err(fault)),
+            },
+            Received::Unrelated { count } => {
+                self.changes.final_rows.push(Lsn::ZERO, 0, SourceChange::Unrelated { count }).map(Ok)
+            }
+            Received::Keepalive { wal_end } => {
+                if !self.changes.in_transaction() {
+                    self.changes.returned = self.changes.returned.max(wal_end);
+                }
+                Some(Ok(Frame::Keepalive { wal_end }))
             }
         }
     }

@@ -1,0 +1,67 @@
+//! Finds the row that an update has changed, by the table's replica identity.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use waljet_pgoutput::{ColumnValue, Oid, OldTuple, Relation, ReplicaIdentity, Tuple, Update};
+
+/// `xid8` in `pg_type`.
+const XID8: Oid = Oid(5069);
+
+/// The columns that identify a row of an outbox table.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RowKey {
+    table: Oid,
+    /// The names and types of all columns. Two keys are equal only if the rows have the same layout.
+    layout: Vec<(Vec<u8>, Oid)>,
+    columns: Vec<usize>,
+    /// The column that probably has the transaction that wrote the row.
+    xid: Option<usize>,
+}
+
+impl RowKey {
+    /// `id` is the index of the column with the event id.
+    pub(crate) fn new(relation: &Relation, id: Option<usize>, is_partitioned: bool) -> Self {
+        let all = relation.columns.iter().enumerate();
+        let mut columns: Vec<usize> = all.filter(|(_, column)| column.key).map(|(index, _)| index).collect();
+        // The server describes the partitioned table, but each partition has a replica identity of its own. Only a
+        // primary key is the same for all.
+        if columns.is_empty() || (is_partitioned && relation.replica_identity == ReplicaIdentity::Full) {
+            columns = id.into_iter().collect();
+        }
+        let xid = relation.columns.iter().position(|column| column.type_oid == XID8);
+        let layout = relation.columns.iter().map(|column| (column.name.to_vec(), column.type_oid)).collect();
+        Self { table: relation.oid, layout, columns, xid }
+    }
+
+    /// Returns the tuple that has the key from before an update. The server sends an old one only if the key may have
+    /// changed.
+    pub(super) fn before<'a>(&self, update: &'a Update) -> &'a Tuple {
+        match &update.old {
+            Some(OldTuple::Full(old)) => old,
+            Some(OldTuple::Key(old)) if self.values(old).all(|value| value.is_some()) => old,
+            _ => &update.new,
+        }
+    }
+
+    pub(super) fn is_same(&self, one: &Tuple, other: &Tuple) -> bool {
+        !self.columns.is_empty() && self.values(one).eq(self.values(other))
+    }
+
+    /// Returns a hash of the table and the key. It is the same in each run.
+    pub(super) fn hash(&self, row: &Tuple) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        self.table.0.hash(&mut hasher);
+        self.values(row).for_each(|value| value.hash(&mut hasher));
+        hasher.finish()
+    }
+
+    /// Returns whether a row says that this transaction wrote it. The stream has only the low 32 bits of an id.
+    pub(super) fn is_written_by(&self, row: &Tuple, xid: u32) -> bool {
+        let written = || std::str::from_utf8(row.get(self.xid?)?.as_text()?).ok()?.parse::<u64>().ok();
+        written().is_some_and(|written| written & u64::from(u32::MAX) == u64::from(xid))
+    }
+
+    fn values<'a>(&'a self, row: &'a Tuple) -> impl Iterator<Item = Option<&'a [u8]>> {
+        self.columns.iter().map(|index| row.get(*index).and_then(ColumnValue::as_bytes))
+    }
+}
