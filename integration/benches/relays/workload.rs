@@ -12,15 +12,18 @@ pub(crate) struct Backlog {
     pub(crate) together: u32,
     /// Bytes of a payload, about.
     pub(crate) payload: u32,
+    /// Whether another transaction updates the rows of each one, as a poller that still runs beside the relay would.
+    pub(crate) is_marked: bool,
 }
 
 /// The backlogs that are drained.
-pub(crate) const DRAINS: [Backlog; 5] = [
-    Backlog { name: "1,000-row transactions", events: 1_000_000, together: 1_000, payload: 200 },
-    Backlog { name: "single-row transactions", events: 200_000, together: 1, payload: 200 },
-    Backlog { name: "one large transaction", events: 1_000_000, together: 1_000_000, payload: 200 },
-    Backlog { name: "2 KB payloads", events: 200_000, together: 1_000, payload: 2_000 },
-    Backlog { name: "20 KB payloads", events: 20_000, together: 1_000, payload: 20_000 },
+pub(crate) const DRAINS: [Backlog; 6] = [
+    Backlog { name: "1,000-row transactions", events: 1_000_000, together: 1_000, payload: 200, is_marked: false },
+    Backlog { name: "single-row transactions", events: 200_000, together: 1, payload: 200, is_marked: false },
+    Backlog { name: "one large transaction", events: 1_000_000, together: 1_000_000, payload: 200, is_marked: false },
+    Backlog { name: "2 KB payloads", events: 200_000, together: 1_000, payload: 2_000, is_marked: false },
+    Backlog { name: "20 KB payloads", events: 20_000, together: 1_000, payload: 20_000, is_marked: false },
+    Backlog { name: "marked by a poller", events: 1_000_000, together: 1_000, payload: 200, is_marked: true },
 ];
 
 /// Single events that are committed at a steady rate.
@@ -56,13 +59,20 @@ impl Backlog {
         client
             .batch_execute("ALTER TABLE outbox ALTER payload SET STORAGE EXTERNAL; SET synchronous_commit = off")
             .await?;
+        let mut mark = "";
+        if self.is_marked {
+            let column =
+                "ALTER TABLE outbox ADD sent_at timestamptz; CREATE INDEX ON outbox (seq) WHERE sent_at IS NULL";
+            client.batch_execute(&format!("{column}; SET enable_seqscan = off")).await?;
+            mark = "UPDATE outbox SET sent_at = now() WHERE sent_at IS NULL; COMMIT;";
+        }
         client
             .batch_execute(&format!(
                 "DO $$ BEGIN FOR t IN 1..{transactions} LOOP
                      INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
                      SELECT 'order', ((t + n) % 1000)::text, 'paid', jsonb_build_object('filler', repeat('x', {payload}))
                      FROM generate_series(1, {together}) n;
-                     COMMIT;
+                     COMMIT; {mark}
                  END LOOP; END $$"
             ))
             .await?;
