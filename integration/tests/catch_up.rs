@@ -43,7 +43,7 @@ const DROP_SLOT: &str = "DO $$ BEGIN
 END $$";
 
 /// Lets the stream accept only this many more messages, so that later events stay in flight for as long as the test needs.
-async fn room_for(rig: &Rig, more: Option<u64>) -> Result<()> {
+pub(crate) async fn room_for(rig: &Rig, more: Option<u64>) -> Result<()> {
     let stored = rig.stored().await?;
     let most = more.map_or(Ok(-1), |more| i64::try_from(stored + more))?;
     edit_stream(&rig.nats.url(), |config| (config.max_messages, config.discard) = (most, DiscardPolicy::New)).await

@@ -16,6 +16,7 @@ pub(crate) mod polling;
 pub mod presence;
 pub mod provision;
 pub mod publication;
+mod published_updates;
 pub mod risks;
 pub mod slot;
 mod slot_order;

@@ -15,6 +15,7 @@ mod table_changes;
 mod time_zone;
 mod transactions;
 mod unread_slots;
+mod updates;
 mod values;
 
 pub(crate) use impostors::tls_server;

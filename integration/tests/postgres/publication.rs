@@ -76,8 +76,8 @@ async fn what_a_publication_hides_or_sends_besides_is_a_warning_with_the_stateme
 
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert, update, delete')").await?;
     let out = good(&rig).await?;
-    assert!(out.contains("also publishes update, delete, which the relay ignores"), "{out}");
-    let hint = "ALTER PUBLICATION \"waljet\" SET (publish = 'insert');";
+    assert!(out.contains("also publishes delete, which the relay ignores"), "{out}");
+    let hint = "ALTER PUBLICATION \"waljet\" SET (publish = 'insert, update');";
     assert!(out.contains(&format!("hint: {hint}")), "{out}");
     sql_on(&rig, hint).await?;
     assert!(!good(&rig).await?.contains("also publishes"));

@@ -25,7 +25,7 @@ use crate::setup::install::{StepOutcome, StepResult};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::Published;
 use crate::setup::slot::{DEFAULT_CREATE_TIMEOUT, Failover};
-use crate::setup::{install, publication, slot, slot_order};
+use crate::setup::{install, publication, published_updates, slot, slot_order};
 use crate::sql::{quote_ident, quote_literal, suffixed};
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -216,7 +216,11 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
         return plan;
     }
     let names: Vec<&TableName> = options.tables.iter().map(|table| &table.name).collect();
-    let sql = publication::create_statement(&options.publication, &names) + ";";
+    let create = publication::create_statement(&options.publication, &names);
+    let sql = format!(
+        "{create};\n-- Also publish updates, unless PostgreSQL would then reject them for lack of a replica identity.\n{}",
+        published_updates::add_statement(&options.publication)
+    );
     add(StepKind::Publication, format!("publication {}", options.publication), sql);
     if options.create_slot {
         let sql = slot::create_statement(&options.slot, options.failover) + ";";
@@ -269,8 +273,8 @@ impl Statement {
     }
 }
 
-/// Creates missing objects, and reports each step to `each` as soon as it is done. Existing objects are checked and not
-/// changed. [`check_init`](crate::check_init) finds out beforehand whether all steps are possible.
+/// Creates missing objects, and reports each step to `each` as soon as it is done. Existing objects are checked, and
+/// only waljet's own are brought up to date. [`check_init`](crate::check_init) finds out beforehand whether all steps are possible.
 ///
 /// # Errors
 ///
@@ -432,7 +436,11 @@ async fn create_publication(
     let source = options.source();
     let published = Published::read(control, &source).await?;
     if published.exists() {
-        return published.fault(&source).map_or(Ok(StepOutcome::Existed), Err);
+        if let Some(fault) = published.fault(&source) {
+            return Err(fault);
+        }
+        let is_changed = published_updates::adjust(control, &source, &published, options.checkpoint).await?;
+        return Ok(if is_changed { StepOutcome::Replaced } else { StepOutcome::Existed });
     }
     let mut step = step.clone();
     if slot::read(control, &options.slot).await?.is_none() {

@@ -17,6 +17,7 @@ use crate::error::{
     TABLE_MISSING,
 };
 use crate::options::{SourceOptions, SourceTable, TableName};
+use crate::setup::published_updates::has_identity;
 use crate::sql::{NO_JIT, SEPARATOR, quote_ident, quote_literal};
 
 /// The state of one publication and one table in the catalog.
@@ -28,6 +29,8 @@ pub(crate) struct Membership {
     pub(crate) insert: bool,
     /// The other operations that it publishes, such as "update, delete".
     pub(crate) also: String,
+    /// Whether the table is not in the publication, and PostgreSQL would reject its updates if it were added.
+    pub(crate) would_reject_updates: bool,
     /// Whether rows of partitions are sent under the name of the partitioned table.
     pub(crate) via_root: bool,
     /// The table's `relkind`; `None` if the table does not exist.
@@ -91,6 +94,7 @@ pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> Stri
     } else {
         ("false", "false", "false")
     };
+    let has_identity = has_identity("t.oid");
     let (publication, schema, name) =
         (quote_literal(publication), quote_literal(&table.schema), quote_literal(&table.name));
     format!(
@@ -114,6 +118,7 @@ pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> Stri
          SELECT p.oid IS NOT NULL AS pub_exists, p.pubinsert, p.pubviaroot, \
          concat_ws(', ', CASE WHEN p.pubupdate THEN 'update' END, CASE WHEN p.pubdelete THEN 'delete' END, \
            CASE WHEN p.pubtruncate THEN 'truncate' END) AS also, t.relkind, t.relpersistence, \
+         CASE WHEN p.pubupdate AND NOT EXISTS (SELECT FROM m) THEN NOT {has_identity} END AS would_reject_updates, \
          CASE WHEN EXISTS (SELECT FROM m) THEN CASE WHEN p.pubviaroot THEN (SELECT relid::regclass::text FROM top) \
          WHEN t.relkind = 'p' THEN 'its partitions' ELSE t.oid::regclass::text END END AS published_name, \
          CASE WHEN p.pubviaroot THEN (SELECT relid FROM top) = t.oid ELSE t.relkind <> 'p' END AS own_name, \
@@ -272,6 +277,7 @@ impl Membership {
             exists: flag(row, "pub_exists"),
             insert: flag(row, "pubinsert"),
             also: text(row, "also").to_owned(),
+            would_reject_updates: flag(row, "would_reject_updates"),
             via_root: flag(row, "pubviaroot"),
             kind: char_of("relkind"),
             persistence: char_of("relpersistence").unwrap_or('p'),
@@ -332,10 +338,11 @@ impl Membership {
         }
         let Some(published_as) = &self.published_as else {
             let message = format!("publication {publication:?} does not contain table {table}");
-            return Some(
-                Fault::new(PUBLICATION_TABLE, message)
-                    .hint(format!("ALTER PUBLICATION {quoted} ADD TABLE {table_sql};")),
-            );
+            let mut hint = format!("ALTER PUBLICATION {quoted} ADD TABLE {table_sql};");
+            if self.would_reject_updates && self.also == "update" {
+                hint = format!("ALTER PUBLICATION {quoted} SET (publish = 'insert'); {hint}");
+            }
+            return Some(Fault::new(PUBLICATION_TABLE, message).hint(hint));
         };
         if !self.insert {
             let message = format!("publication {publication:?} does not publish inserts");

@@ -16,9 +16,15 @@ pub(crate) fn comment_statement(publication: &str, slot: &str) -> String {
 /// `catalog_xmin`, or less if the comment on publication `p` proves that the slot is younger than the publication. The
 /// comment counts only until the publication is altered, or restored from a dump.
 pub(crate) fn slot_age(slot: &str) -> String {
+    format!("least(age(s.catalog_xmin), (SELECT age(d.xmin) - 1 {}))", own_comment(slot))
+}
+
+/// Returns the `FROM` clause for the comment `d` of publication `p`. It has a row only if `waljet init` has created the
+/// publication for this slot, and nobody else has changed its options since.
+pub(crate) fn own_comment(slot: &str) -> String {
     format!(
-        "least(age(s.catalog_xmin), (SELECT age(d.xmin) - 1 FROM pg_description d \
-         WHERE d.classoid = 'pg_publication'::regclass AND d.objoid = p.oid AND d.xmin = p.xmin AND d.description = {}))",
+        "FROM pg_description d WHERE d.classoid = 'pg_publication'::regclass AND d.objoid = p.oid AND d.xmin = p.xmin \
+         AND d.description = {}",
         comment(slot)
     )
 }

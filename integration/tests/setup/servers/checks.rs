@@ -99,8 +99,8 @@ async fn moved_rows_are_reported(mut rig: Rig) -> Result<()> {
     ensure!(!out.contains(MOVES) && !out.contains(BESIDES), "{out}");
     // PostgreSQL's default for a publication.
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert, update, delete, truncate')").await?;
-    let reported = follow_hint(&rig, "also publishes update, truncate, which the relay ignores").await?;
-    ensure!(reported == "ALTER PUBLICATION \"waljet\" SET (publish = 'insert, delete');", "{reported}");
+    let reported = follow_hint(&rig, "also publishes truncate, which the relay ignores").await?;
+    ensure!(reported == "ALTER PUBLICATION \"waljet\" SET (publish = 'insert, update, delete');", "{reported}");
     let out = good(&rig).await?;
     ensure!(!out.contains(MOVES) && !out.contains(BESIDES), "{out}");
 

@@ -2,8 +2,8 @@
 //!
 //! - It sends too little. An `UPDATE` that moves a row to another partition is decoded as a delete and an insert.
 //!   Unless the publication sends that delete with the event id, the relay takes the row for a new event.
-//! - It sends too much. The relay needs no other operation, and PostgreSQL rejects published updates and deletes on a
-//!   table without a primary key or another replica identity.
+//! - It sends too much. Besides inserts, the relay only uses updates, for rows that their own transaction changes.
+//!   PostgreSQL rejects published updates and deletes on a table without a primary key or another replica identity.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
@@ -155,17 +155,23 @@ impl Publication {
         self.also.iter().any(|one| one == what)
     }
 
-    /// Returns the statement that limits the publication to these operations.
-    fn set(&self, publish: &str) -> String {
+    /// Returns the statement that limits the publication to inserts and these operations.
+    fn set(&self, updates: bool, deletes: bool) -> String {
+        let operations = [("insert", true), ("update", updates), ("delete", deletes)].into_iter();
+        let publish = operations.filter_map(|(name, is_sent)| is_sent.then_some(name)).collect::<Vec<_>>().join(", ");
+        format!("ALTER PUBLICATION {} SET (publish = '{publish}');", self.quoted)
+    }
+
+    /// Like [`set`](Self::set), for a statement that removes operations.
+    fn reduce(&self, updates: bool, deletes: bool) -> String {
         let caveat = if self.shared { "if no other subscriber needs more: " } else { "" };
-        format!("{caveat}ALTER PUBLICATION {} SET (publish = '{publish}');", self.quoted)
+        format!("{caveat}{}", self.set(updates, deletes))
     }
 
     /// Returns a message and a hint if operations are published needlessly, or fail for lack of a replica identity.
     fn more_than_needed(&self, tables: &[PublishedTable]) -> Option<(String, String)> {
         let needs_deletes = self.sends("delete")
             && tables.iter().any(|table| table.partition_key.is_some() && table.deletes_include_id);
-        let hint = self.set(if needs_deletes { "insert, delete" } else { "insert" });
         let changes = [("update", "UPDATE"), ("delete", "DELETE")].into_iter();
         let rejected: Vec<&str> = changes.filter(|(what, _)| self.sends(what)).map(|(_, command)| command).collect();
         if let Some(table) = tables.iter().find(|table| !table.has_replica_identity && !rejected.is_empty()) {
@@ -176,10 +182,14 @@ impl Publication {
                 rejected.join(" and ")
             );
             // If another table needs its deletes published, advise a primary key instead of publishing less.
-            return Some((what, table.add_key().filter(|_| needs_deletes).unwrap_or(hint)));
+            return Some((
+                what,
+                table.add_key().filter(|_| needs_deletes).unwrap_or_else(|| self.reduce(false, needs_deletes)),
+            ));
         }
-        let useless: Vec<&str> =
-            self.also.iter().map(String::as_str).filter(|what| !(needs_deletes && *what == "delete")).collect();
+        let is_used = |what: &str| what == "update" || (needs_deletes && what == "delete");
+        let useless: Vec<&str> = self.also.iter().map(String::as_str).filter(|what| !is_used(what)).collect();
+        let hint = self.reduce(self.sends("update"), needs_deletes);
         (!useless.is_empty()).then(|| (format!("also publishes {}, which the relay ignores", useless.join(", ")), hint))
     }
 
@@ -211,7 +221,7 @@ impl Publication {
             }
             Some(mut all) => {
                 if !self.sends("delete") {
-                    all.push(format!("ALTER PUBLICATION {} SET (publish = 'insert, delete');", self.quoted));
+                    all.push(self.set(self.sends("update"), true));
                 }
                 format!("{never}, or let the publication report moved rows: {}", all.join(" "))
             }
@@ -259,19 +269,20 @@ mod tests {
         let hint =
             |also: &[&str], table: PublishedTable| publication(also).more_than_needed(&[table]).map(|(_, hint)| hint);
         let only = "ALTER PUBLICATION \"p\" SET (publish = 'insert');";
-        let both = "ALTER PUBLICATION \"p\" SET (publish = 'insert, delete');";
+        let both = "ALTER PUBLICATION \"p\" SET (publish = 'insert, update, delete');";
         assert_eq!(hint(&[], plain()), None);
         assert_eq!(hint(&["delete"], plain()).unwrap(), only);
         assert_eq!(hint(&["delete"], by_status()), None);
         assert_eq!(hint(&["update", "delete", "truncate"], by_status()).unwrap(), both);
-        assert_eq!(hint(&["update"], by_status()).unwrap(), only);
+        assert_eq!(hint(&["update"], by_status()), None);
+        assert_eq!(hint(&["update"], without_key(plain())).unwrap(), only);
         assert_eq!(hint(&["delete"], without_key(by_status())).unwrap(), only);
         // Of two tables, one needs them.
         assert_eq!(publication(&["delete"]).more_than_needed(&[plain(), by_status()]), None);
         let (what, hint) = publication(&["delete"]).more_than_needed(&[without_key(plain()), by_status()]).unwrap();
         assert_eq!(hint, "ALTER TABLE \"public\".\"outbox\" ADD PRIMARY KEY (\"id\");");
         assert!(what.ends_with("PostgreSQL rejects every DELETE of its rows"), "{what}");
-        let shared = Publication { shared: true, ..publication(&["update"]) };
+        let shared = Publication { shared: true, ..publication(&["truncate"]) };
         assert!(shared.more_than_needed(&[plain()]).unwrap().1.starts_with("if no other subscriber needs more: "));
     }
 

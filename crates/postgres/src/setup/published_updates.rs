@@ -1,0 +1,99 @@
+//! Lets waljet's own publication send updates, from which the relay learns the committed values of a row that its
+//! transaction changes after the insert.
+//!
+//! PostgreSQL rejects every `UPDATE` of a table without a replica identity once a publication sends its updates. It
+//! does the same for most row filters and column lists. So updates are published only if no table has such a problem.
+
+use waljet_fault::Fault;
+
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::row::flag;
+use crate::options::SourceOptions;
+use crate::setup::publication::Published;
+use crate::setup::slot_order;
+use crate::sql::{quote_ident, quote_literal};
+use crate::store::checkpoint::CHECKPOINT_TABLE;
+
+/// Returns the condition that the table with this OID, and all its partitions and children, have a replica identity
+/// that the server sends. A partitioned table needs a primary key, because later partitions inherit nothing else.
+pub(crate) fn has_identity(oid: &str) -> String {
+    let generated = "SELECT FROM pg_attribute g WHERE g.attrelid = member.oid AND g.attgenerated <> '' \
+                     AND NOT g.attisdropped";
+    format!(
+        "NOT EXISTS (WITH RECURSIVE tree(relid) AS (SELECT {oid} UNION SELECT inhrelid FROM pg_inherits \
+           JOIN tree ON inhparent = tree.relid) SELECT FROM tree JOIN pg_class member ON member.oid = tree.relid \
+         WHERE NOT (member.relkind = 'r' AND member.relreplident = 'f' AND NOT EXISTS ({generated})) \
+         AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = member.oid AND i.indisvalid AND i.indimmediate \
+           AND (member.relreplident = 'd' AND i.indisprimary \
+             OR member.relkind = 'r' AND member.relreplident = 'i' AND i.indisreplident) \
+           AND NOT EXISTS ({generated} AND g.attnum = ANY (i.indkey::int2[]))))"
+    )
+}
+
+/// Returns the condition that publication `p` can send updates: it names its tables, and no schema.
+fn is_safe() -> String {
+    // Row filters and column lists are read as JSON, because PostgreSQL 14 lacks their columns.
+    format!(
+        "(NOT EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_publication'::regclass AND refobjid = p.oid \
+           AND classid <> 'pg_publication_rel'::regclass) \
+         AND (SELECT coalesce(bool_and(to_jsonb(r) ->> 'prqual' IS NULL AND to_jsonb(r) ->> 'prattrs' IS NULL \
+           AND {}), false) FROM pg_publication_rel r WHERE r.prpubid = p.oid))",
+        has_identity("r.prrelid")
+    )
+}
+
+fn set_statement(publication: &str, has_updates: bool) -> String {
+    let publish = if has_updates { "insert, update" } else { "insert" };
+    format!("ALTER PUBLICATION {} SET (publish = '{publish}');", quote_ident(publication))
+}
+
+/// Returns the statement that adds updates to a new publication, if that is safe.
+pub(crate) fn add_statement(publication: &str) -> String {
+    let body = format!(
+        "BEGIN IF (SELECT {} FROM pg_publication p WHERE p.pubname = {}) THEN {} END IF; END",
+        is_safe(),
+        quote_literal(publication),
+        set_statement(publication, true)
+    );
+    format!("DO {};", waljet_schema::dollar_quoted(&body))
+}
+
+/// Adds or removes updates, if `init` has created the publication and nobody has changed its options since. Returns
+/// whether it was changed. `before` is its present state.
+///
+/// To a relay, any change looks as if rows may have been skipped, which takes a catch-up to rule out, and not every
+/// relay can catch up. So the checkpoints get the new fingerprint, and updates are added only while no relay reads a
+/// slot. They are removed at any time, because the user's `UPDATE` fails until then.
+pub(crate) async fn adjust(
+    control: &ControlConnection,
+    source: &SourceOptions,
+    before: &Published,
+    has_checkpoint_table: bool,
+) -> Result<bool, Fault> {
+    let (publication, context) = (&source.publication, "change what the publication sends");
+    let sql = format!(
+        "SELECT p.pubupdate, EXISTS (SELECT FROM pg_replication_slots WHERE active AND plugin = 'pgoutput' \
+           AND database = current_database()) AS is_read \
+         FROM pg_publication p WHERE p.pubname = {} AND pg_has_role(p.pubowner, 'USAGE') AND NOT pg_is_in_recovery() \
+         AND EXISTS (SELECT {}) AND p.pubupdate <> {}",
+        quote_literal(publication),
+        slot_order::own_comment(&source.slot),
+        is_safe()
+    );
+    let Some(row) = control.rows("check what the publication may send", &sql).await?.pop() else { return Ok(false) };
+    let adds = !flag(&row, "pubupdate");
+    if adds && (flag(&row, "is_read") || !has_checkpoint_table || before.is_uncertain()) {
+        return Ok(false);
+    }
+    let sql = set_statement(publication, adds) + &slot_order::comment_statement(publication, &source.slot);
+    control.rows(context, &sql).await?;
+    if has_checkpoint_table {
+        let sql = format!(
+            "UPDATE {CHECKPOINT_TABLE} SET publication = {} WHERE publication = {} RETURNING slot",
+            quote_literal(&Published::read(control, source).await?.fingerprint()),
+            quote_literal(&before.fingerprint())
+        );
+        control.value_as_owner(context, &["checkpoint"], &sql).await?;
+    }
+    Ok(true)
+}

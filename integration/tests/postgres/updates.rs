@@ -1,0 +1,259 @@
+//! An event has the values that its transaction has committed, and publishing updates makes no `UPDATE` fail.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result, ensure};
+use fastrand::Rng;
+use waljet_integration::{
+    LIMIT, fails, messages, newest, oldest, rig, run_cli, seed, settings, slot_free, sql_on, stored, until_true,
+    wal_end,
+};
+use waljet_testbed::{Rig, connect, wait_for};
+
+use crate::common::dead_letters::list;
+
+const INSERT: &str = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)";
+/// A value that PostgreSQL stores out of line, and omits from an update that does not change it.
+const LONG: &str =
+    "(SELECT jsonb_build_object('long', string_agg(md5(random()::text), '')) FROM generate_series(1, 300))";
+const SENDS_UPDATES: &str = "SELECT pubupdate FROM pg_publication WHERE pubname = 'waljet'";
+const DEBEZIUM: &str =
+    "aggregatetype text DEFAULT 'a', aggregateid text DEFAULT '1', type text DEFAULT 'e', payload text";
+
+async fn succeeds(rig: &Rig, args: &[&str]) -> Result<String> {
+    let output = run_cli(rig, args).await?;
+    ensure!(output.code == 0, "{args:?}: {}{}", output.out, output.err);
+    Ok(output.out)
+}
+
+async fn sends_updates(rig: &Rig) -> Result<bool> {
+    Ok(connect(&rig.postgres.url()).await?.query_one(SENDS_UPDATES, &[]).await?.get(0))
+}
+
+/// What a message has from its row: subject, payload and headers.
+type Contents = (String, Vec<u8>, BTreeSet<String>);
+
+/// Returns the contents of the messages after the first `skip`, by the id of their event.
+async fn contents(rig: &Rig, skip: usize) -> Result<BTreeMap<String, Contents>> {
+    const OF_PUBLICATION: [&str; 5] = ["Nats-", "Waljet-Replay", "Waljet-Position", "Waljet-Commit", "Waljet-Row"];
+    let mut all = BTreeMap::new();
+    for message in messages(rig).await?.into_iter().skip(skip) {
+        let headers = message.headers.context("headers")?;
+        let id = headers.get("Waljet-Replay-Id").or(headers.get("Nats-Msg-Id")).context("an id")?.to_string();
+        let lines = headers.iter().map(|(name, values)| format!("{name}: {values:?}"));
+        let lines = lines.filter(|line| !OF_PUBLICATION.iter().any(|prefix| line.starts_with(prefix))).collect();
+        ensure!(
+            all.insert(id, (message.subject.to_string(), message.payload.to_vec(), lines)).is_none(),
+            "a duplicate"
+        );
+    }
+    Ok(all)
+}
+
+fn random_transaction(random: &mut Rng) -> String {
+    let (mut sql, mut savepoints) = (vec!["BEGIN".to_owned()], 0);
+    for _ in 0..random.usize(1..25) {
+        let (n, own) = (random.u32(..1000), format!("xid = pg_current_xact_id() AND seq % 3 <> {}", random.u8(..4)));
+        let payload = if random.u8(..3) == 0 { LONG.to_owned() } else { format!("'{{\"n\": {n}}}'::jsonb") };
+        sql.push(match random.u8(..14) {
+            0..=3 => format!("{INSERT} SELECT 'order', n, 'made', {payload} FROM generate_series(0, {}) n", n % 3),
+            4 | 5 => format!("UPDATE outbox SET payload = {payload} WHERE {own}"),
+            6 => format!("UPDATE outbox SET event_type = 'e{n}', headers = '{{\"n\": \"{n}\"}}' WHERE {own}"),
+            7 => format!("UPDATE outbox SET aggregate_id = '{n}', tenant_id = nullif({n} % 2, 0) WHERE {own}"),
+            8 => format!("UPDATE outbox SET id = gen_random_uuid() WHERE {own}"),
+            9 => format!("UPDATE outbox SET sent_at = now() WHERE seq % 20 = {}", n % 20),
+            10 => format!(
+                "WITH gone AS (DELETE FROM outbox WHERE {own} AND seq % 2 = 0 RETURNING id, payload) \
+                 INSERT INTO deleted TABLE gone"
+            ),
+            11 | 12 if savepoints > 0 => {
+                savepoints -= 1;
+                if random.bool() { "RELEASE s" } else { "ROLLBACK TO s; RELEASE s" }.to_owned()
+            }
+            _ => {
+                savepoints += 1;
+                "SAVEPOINT s".to_owned()
+            }
+        });
+    }
+    sql.push(if random.u8(..8) == 0 { "ROLLBACK" } else { "COMMIT" }.to_owned());
+    sql.join("; ")
+}
+
+async fn live_messages_equal_their_replays(mut rig: Rig, init: &[&str], schema: &str, random: &mut Rng) -> Result<()> {
+    rig.set("replay.window", "10m")?;
+    succeeds(&rig, init).await?;
+    let client = connect(&rig.postgres.url()).await?;
+    let tables = "ALTER TABLE outbox ADD sent_at timestamptz; CREATE TABLE deleted (id uuid, payload jsonb)";
+    client.batch_execute(&format!("{tables}; {schema}")).await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    let start = wal_end(&rig).await?;
+    for round in 0..60 {
+        let sql = random_transaction(random);
+        client.batch_execute(&sql).await.context(sql)?;
+        if round % 25 == 24 {
+            rig.relay()?.start_again()?;
+        }
+    }
+    let rows = "SELECT id::text, payload::text FROM outbox UNION ALL SELECT id::text, payload::text FROM deleted";
+    let rows = client.query(rows, &[]).await?;
+    stored(&rig, rows.len() as u64).await?;
+    let live = contents(&rig, 0).await?;
+    for row in &rows {
+        let (id, payload): (&str, &str) = (row.get(0), row.get(1));
+        ensure!(live.get(id).is_some_and(|message| message.1 == payload.as_bytes()), "{id} has not its last payload");
+    }
+
+    succeeds(&rig, &["replay", "--from", "wal", "--from-lsn", &start, "--yes"]).await?;
+    ensure!(contents(&rig, live.len()).await? == live, "the replay from the WAL differs");
+    succeeds(&rig, &["replay", "--from", "table", "--since", "1h", "--yes"]).await?;
+    let copies = contents(&rig, 2 * live.len()).await?;
+    until_true(&rig, &format!("(SELECT count(*) FROM outbox) = {}", copies.len())).await?;
+    for (id, copy) in copies {
+        ensure!(live[&id] == copy, "{id}: {:?} was replayed as {:?}", live[&id].2, copy.2);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_live_message_has_the_same_bytes_as_its_replay_whatever_its_transaction_did() -> Result<()> {
+    let seed = seed()?;
+    let random = &mut Rng::with_seed(seed);
+    let streaming = rig(|options| settings(options, &[("logical_decoding_work_mem", "64kB")])).await?;
+    for (rig, init, schema) in [
+        (streaming, &["init"][..], ""),
+        (oldest().await?, &["init", "--partitioned"], ""),
+        (newest().await?, &["init"], "ALTER TABLE outbox REPLICA IDENTITY FULL"),
+    ] {
+        let result = Box::pin(live_messages_equal_their_replays(rig, init, schema, random)).await;
+        result.with_context(|| format!("WALJET_SEED={seed}: {init:?} {schema}"))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_is_updated_after_its_event_has_left_becomes_a_dead_letter_also_after_a_restart() -> Result<()> {
+    const EVENTS: u64 = 6_000;
+    let mut rig = newest().await?;
+    rig.up().await?;
+    // The relay is killed while the stream has only the beginning of the transaction.
+    crate::catch_up::room_for(&rig, Some(100)).await?;
+    let sql = format!(
+        "{INSERT} SELECT 'order', n, 'made', '0' FROM generate_series(1, {EVENTS}) n;
+         UPDATE outbox SET payload = '1' WHERE seq IN (1, {EVENTS}); UPDATE outbox SET payload = '2' WHERE seq = 1"
+    );
+    sql_on(&rig, &sql).await?;
+    stored(&rig, 100).await?;
+    rig.relay()?.start_again()?;
+    crate::catch_up::room_for(&rig, None).await?;
+    stored(&rig, EVENTS).await?;
+    let letters = wait_for("a dead letter", LIMIT, async || list(&rig, &[]).await.map(|all| all.first().cloned()));
+    let letter = letters.await?;
+    ensure!(letter["reason"] == "row-updated-late", "{letter}");
+    until_true(&rig, "(SELECT array_agg(data) FROM waljet.dead_letter_payload) = ARRAY['2'::bytea]").await?;
+    ensure!(messages(&rig).await?.pop().context("a message")?.payload == "1");
+    rig.relay()?.start_again()?;
+    rig.ready().await?;
+    ensure!(list(&rig, &[]).await?.len() == 1);
+
+    // The hint's repair.
+    let id: String = {
+        let client = connect(&rig.postgres.url()).await?;
+        client.query_one("SELECT id::text FROM outbox WHERE seq = 1", &[]).await?.get(0)
+    };
+    succeeds(&rig, &["replay", "--id", &id, "--yes"]).await?;
+    ensure!(messages(&rig).await?.pop().context("a copy")?.payload == "2");
+    succeeds(&rig, &["dead-letters", "discard", &letter["letter"].to_string(), "--reason", "replayed"]).await?;
+    wait_for("the decision", LIMIT, async || list(&rig, &[]).await.map(|all| all.is_empty())).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_publishes_updates_only_where_no_update_can_fail() -> Result<()> {
+    const BY_LIST: &str = "PARTITION BY LIST (part); CREATE TABLE first PARTITION OF outbox FOR VALUES IN (1)";
+    const LATER: &str = "CREATE TABLE later PARTITION OF outbox FOR VALUES IN (2)";
+    for mut rig in [newest().await?, oldest().await?] {
+        rig.set("outbox.preset", "debezium")?;
+        for (key, rest, afterwards, expected) in [
+            (", PRIMARY KEY (id)", String::new(), "", true),
+            ("", "; ALTER TABLE outbox REPLICA IDENTITY FULL".into(), "", true),
+            (
+                "",
+                "; CREATE UNIQUE INDEX u ON outbox (id); ALTER TABLE outbox REPLICA IDENTITY USING INDEX u".into(),
+                "",
+                true,
+            ),
+            (", PRIMARY KEY (id, part)", BY_LIST.into(), LATER, true),
+            ("", String::new(), "", false),
+            (", PRIMARY KEY (id) DEFERRABLE", String::new(), "", false),
+            (", PRIMARY KEY (id)", "; ALTER TABLE outbox REPLICA IDENTITY NOTHING".into(), "", false),
+            (", PRIMARY KEY (id)", "; CREATE TABLE child () INHERITS (outbox)".into(), "", false),
+            (
+                ", g int GENERATED ALWAYS AS (part) STORED",
+                "; ALTER TABLE outbox REPLICA IDENTITY FULL".into(),
+                "",
+                false,
+            ),
+            ("", format!("{BY_LIST}; ALTER TABLE first ADD PRIMARY KEY (id)"), LATER, false),
+            (
+                "",
+                format!("{BY_LIST}; ALTER TABLE outbox REPLICA IDENTITY FULL; ALTER TABLE first REPLICA IDENTITY FULL"),
+                LATER,
+                false,
+            ),
+            (", PRIMARY KEY (id, part)", format!("{BY_LIST}; ALTER TABLE first REPLICA IDENTITY NOTHING"), "", false),
+        ] {
+            let table = format!("CREATE TABLE outbox (id uuid NOT NULL, part int, {DEBEZIUM}{key}) {rest}");
+            sql_on(&rig, &format!("DROP TABLE IF EXISTS outbox CASCADE; DROP PUBLICATION IF EXISTS waljet; {table}"))
+                .await?;
+            // The printed plan has the statements that `init` runs.
+            let plan = succeeds(&rig, &["init", "--print"]).await?;
+            let step = plan.split("\n\n").find(|step| step.contains("CREATE PUBLICATION")).context("the step")?;
+            sql_on(&rig, step).await?;
+            ensure!(sends_updates(&rig).await? == expected, "{table}");
+            sql_on(&rig, &format!("{afterwards}; UPDATE outbox SET payload = ''")).await.context(table)?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_follows_the_replica_identity_in_its_own_publication_without_a_catch_up() -> Result<()> {
+    const ADD_KEY: &str = "ALTER TABLE outbox ADD PRIMARY KEY (id)";
+    const UPDATE: &str = "UPDATE outbox SET payload = 'final'";
+    let mut rig = newest().await?;
+    // This layout has no sequence column, so the relay would stop if the publication seemed to have skipped rows.
+    rig.set("outbox.preset", "debezium")?;
+    sql_on(&rig, &format!("CREATE TABLE outbox (id uuid DEFAULT gen_random_uuid(), {DEBEZIUM})")).await?;
+    rig.up().await?;
+    sql_on(&rig, &format!("INSERT INTO outbox (payload) VALUES ('first'); {ADD_KEY}")).await?;
+    stored(&rig, 1).await?;
+    rig.init().await?;
+    ensure!(!sends_updates(&rig).await?, "the publication of a running relay was changed");
+
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    rig.init().await?;
+    sql_on(&rig, &format!("INSERT INTO outbox (payload) VALUES ('draft'); {UPDATE}")).await?;
+    rig.start_relay()?;
+    stored(&rig, 2).await?;
+    ensure!(messages(&rig).await?[1].payload == "final");
+    rig.relay()?.terminate(LIMIT)?;
+
+    sql_on(&rig, "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey").await?;
+    rig.init().await?;
+    sql_on(&rig, UPDATE).await?;
+
+    // The hint for another table without a key keeps its updates working, and `init` respects that decision.
+    slot_free(&rig).await?;
+    sql_on(&rig, &format!("{ADD_KEY}; CREATE TABLE second (LIKE outbox)")).await?;
+    rig.init().await?;
+    ensure!(sends_updates(&rig).await?);
+    rig.set("outbox.table", "second")?;
+    fails(&rig, &["init"], 1, "publication-table").await?.fix(&rig).await?;
+    sql_on(&rig, "UPDATE second SET payload = ''; ALTER TABLE second ADD PRIMARY KEY (id)").await?;
+    rig.set("outbox.table", "outbox")?;
+    rig.init().await?;
+    ensure!(!sends_updates(&rig).await?);
+    Ok(())
+}
