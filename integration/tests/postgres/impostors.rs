@@ -104,19 +104,16 @@ async fn an_sql_connection_reads_only_a_limited_amount_before_the_login() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_root_certificate_requires_tls_unless_sslmode_says_otherwise() -> Result<()> {
+async fn a_root_certificate_requires_tls_unless_sslmode_disables_it() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
     let authority = Authority::create()?;
     let (ca, url) = (authority.path("ca.crt").display().to_string(), rig.postgres.url());
     let separator = if url.contains('?') { '&' } else { '?' };
-    for (mode, code, warns) in
-        [("", 3, false), ("&sslmode=prefer", 0, true), ("&sslmode=allow", 0, true), ("&sslmode=disable", 0, false)]
-    {
+    for (mode, code) in [("", 3), ("&sslmode=prefer", 3), ("&sslmode=allow", 3), ("&sslmode=disable", 0)] {
         rig.set("postgres.url", &format!("{url}{separator}sslrootcert={ca}{mode}"))?;
         let checked = run_cli(&rig, &["check"]).await?;
-        let has_warning = checked.out.contains("sslrootcert has no effect");
-        ensure!(checked.code == code && has_warning == warns, "{mode}: {}{}", checked.out, checked.err);
+        ensure!(checked.code == code, "{mode}: {}{}", checked.out, checked.err);
     }
     Ok(())
 }

@@ -186,7 +186,6 @@ async fn dial(
     // PostgreSQL does not support TLS on Unix sockets.
     let ServerSocket::Tcp(tcp) = stream else { return Ok((stream, None)) };
     set_socket_options(&tcp, options).map_err(|error| unreachable().cause(error))?;
-    tls::warn_of_unused_root_cert(options, &endpoint.host());
     if encryption == Encryption::Never {
         return Ok((ServerSocket::Tcp(tcp), None));
     }
@@ -244,9 +243,12 @@ async fn start_tls(
             b'S' => {}
             b'N' if encryption == Encryption::IfOffered => return Ok((ServerSocket::Tcp(tcp), None)),
             b'N' => {
-                let setting = if options.ssl_root_cert.is_some() { "sslmode or sslrootcert" } else { "sslmode" };
+                let (setting, weaker) = match options.ssl_root_cert {
+                    Some(_) => ("sslmode or sslrootcert", "disable"),
+                    None => ("sslmode", "prefer"),
+                };
                 return Err(Fault::new(TLS, format!("{host} does not offer TLS, but {setting} requires it"))
-                    .hint("set ssl = on on the server; if the network is trusted, set sslmode=prefer"));
+                    .hint(format!("set ssl = on on the server; if the network is trusted, set sslmode={weaker}")));
             }
             response => {
                 return Err(error::protocol(format_args!(

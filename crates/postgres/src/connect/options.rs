@@ -330,8 +330,8 @@ impl ConnectOptions {
                     so the name must be verified",
                 ));
             }
-            // With libpq's default, `prefer`, an impostor would only have to offer no TLS.
-            (Some(_), None) => self.ssl_mode = SslMode::VerifyCa,
+            // With `prefer`, which is libpq's default, or with `allow`, an impostor would only have to offer no TLS.
+            (Some(_), None | Some("prefer" | "allow")) => self.ssl_mode = SslMode::VerifyCa,
             (None, _) if self.ssl_mode >= SslMode::Require => {
                 let of_libpq = std::env::home_dir().map(|home| home.join(".postgresql/root.crt"));
                 self.ssl_root_cert = of_libpq.filter(|file| file.exists());
@@ -624,6 +624,7 @@ mod tests {
     fn an_authority_is_enforced_unless_sslmode_says_otherwise() {
         let mode = |text: &str| ConnectOptions::parse(&format!("host=a user=u {text}")).unwrap().ssl_mode;
         assert_eq!(mode("sslrootcert=ca.pem"), SslMode::VerifyCa);
+        assert_eq!(mode("sslrootcert=ca.pem sslmode=prefer"), SslMode::VerifyCa);
         assert_eq!(mode("sslrootcert=ca.pem sslmode=disable"), SslMode::Disable);
         assert_eq!(mode(""), SslMode::Prefer);
     }

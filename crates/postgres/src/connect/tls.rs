@@ -70,16 +70,6 @@ impl ConnectOptions {
     }
 }
 
-/// Warns if an explicit `sslmode` leaves `sslrootcert` without effect, whether or not the server offers TLS.
-pub(crate) fn warn_of_unused_root_cert(options: &ConnectOptions, host: &str) {
-    if options.ssl_root_cert.is_some() && matches!(options.ssl_mode, SslMode::Prefer | SslMode::Allow) {
-        warn(
-            format!("the certificate of {host} is not verified: sslrootcert has no effect unless sslmode requires TLS"),
-            "set sslmode=verify-full",
-        );
-    }
-}
-
 fn warn(message: String, hint: &'static str) {
     let weakness = Weakness { end: "postgres", message, hint };
     if weakness.record() {
