@@ -199,6 +199,29 @@ async fn the_relay_releases_no_commit_as_a_wildcard_standby_and_resumes_by_itsel
     Ok(())
 }
 
+/// The commit follows the change at once, before the relay's next periodic look at the setting.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_relay_releases_no_commit_just_after_an_empty_setting_has_become_a_wildcard() -> Result<()> {
+    const WAITING: &str = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    let (rig, client) = start(&Pair::newest()?, false).await?;
+    for events in 1..=3 {
+        let session = connect(&rig.postgres.url()).await?;
+        set_standby_names(&rig, "*").await?;
+        let sql = format!("SET synchronous_commit = on; {EVENT}");
+        let commit = tokio::spawn(async move { session.batch_execute(&sql).await });
+        not_ready_for(&rig, "synchronous-standby-wildcard").await.with_context(|| rig.log())?;
+        until_true(&rig, "NOT EXISTS (SELECT FROM pg_replication_slots WHERE active)").await?;
+        let has_settled = async || anyhow::Ok(commit.is_finished() || client.query_opt(WAITING, &[]).await?.is_some());
+        wait_for("the commit to wait", LIMIT, has_settled).await?;
+        ensure!(!commit.is_finished(), "the commit was released");
+        set_standby_names(&rig, "").await?;
+        commit.await??;
+        stored(&rig, events).await?;
+        rig.ready().await?;
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_wait_can_be_turned_off() -> Result<()> {
     let (rig, client) = start(&Pair::newest()?, false).await?;

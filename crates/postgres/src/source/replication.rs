@@ -146,7 +146,8 @@ impl ReplicationSource {
         // Check the publication. Comparing it with the previous connection's sample shows whether it was changed in
         // between, so that the server may have skipped rows.
         let position = ServerPosition::read(&control, &options, &self.state).await?;
-        note_standby_names(&self.state, &position.standby_names, options.connect.application_name(), &options)?;
+        let standby_names = (&*position.standby_names, position.wal_end);
+        note_standby_names(&self.state, standby_names, options.connect.application_name(), &options)?;
         let (sample, published) = CatalogSample::read(&control, &options, position.wal_end, &self.state, None).await?;
         let mut comparison = SampleComparison::Waiting;
         self.verifier.send_modify(|verifier| comparison = verifier.compare(&sample));

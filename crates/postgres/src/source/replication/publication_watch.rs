@@ -228,7 +228,8 @@ impl PublicationWatcher {
         };
         let ServerPosition { wal_end, snapshot, standby, standby_names } =
             ServerPosition::read(control, &self.options, &self.state).await?;
-        if let Err(fault) = note_standby_names(&self.state, &standby_names, &self.application_name, &self.options) {
+        let standby_names = (&*standby_names, wal_end);
+        if let Err(fault) = note_standby_names(&self.state, standby_names, &self.application_name, &self.options) {
             self.end_session(Some(fault));
         }
         let (flushed, slot) = {

@@ -417,8 +417,9 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
         Ok(())
     }
 
-    fn needed_guard(&self) -> Option<StatusGuard> {
-        self.options.guard.as_ref().filter(|guard| guard.is_needed()).cloned()
+    fn needed_guard(&mut self) -> Option<StatusGuard> {
+        let flushed = self.flushed_position();
+        self.options.guard.as_ref().filter(|guard| guard.is_needed(flushed)).cloned()
     }
 
     fn has_progress(&mut self) -> bool {
@@ -440,9 +441,10 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
     }
 
     async fn send_status(&mut self, reply_requested: bool, has_positions: bool) -> Result<(), Fault> {
-        let (mut written, mut flushed) = (self.positions.received, self.flushed_position());
+        let limit = self.options.guard.as_ref().map_or(Lsn(u64::MAX), StatusGuard::limit).max(self.positions.reported);
+        let (mut written, mut flushed) = (self.positions.received.min(limit), self.flushed_position().min(limit));
         if !has_positions {
-            self.positions.withheld = flushed;
+            self.positions.withheld = self.flushed_position();
             (written, flushed) = (Lsn::ZERO, Lsn::ZERO);
         }
         debug_assert!(flushed <= self.positions.received);

@@ -38,6 +38,10 @@ pub struct SourceState {
     /// Whether commits wait for synchronous standbys other than the relay.
     #[serde(skip)]
     pub has_other_standbys: bool,
+    /// The end of the WAL when `synchronous_standby_names` was last read, if it was empty. No commit before this
+    /// position waits for a standby.
+    #[serde(skip)]
+    pub no_standbys_until: Option<Lsn>,
     /// Why there is no control connection.
     pub control_fault: Option<String>,
     /// When this was read, in seconds since 1970.

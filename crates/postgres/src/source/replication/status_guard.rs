@@ -4,11 +4,16 @@
 //! before that position. Patroni changes the setting to `*` just when commits are waiting for a lost standby, so a poll
 //! of the setting would come too late. While the server has synchronous standbys, the setting is therefore read before
 //! each update. An update without positions is always harmless, and keeps the connection alive if that read fails.
+//!
+//! While the setting is empty, an update goes no further than the end of the WAL at which it was last seen empty. The
+//! commits before that position wait for nobody, whatever the setting is by now. That costs hardly any query, because
+//! the watcher and the wait for a transaction's visibility read the setting anyway.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
+use waljet_event::Lsn;
 use waljet_fault::Fault;
 
 use crate::error::SYNCHRONOUS_STANDBY;
@@ -22,9 +27,15 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct StatusGuard(pub(crate) Arc<VisibilityProbe>);
 
 impl StatusGuard {
-    /// Returns whether the next update has to wait for [`allows_positions`](Self::allows_positions).
-    pub(crate) fn is_needed(&self) -> bool {
-        self.0.state.borrow().has_other_standbys
+    /// Returns whether an update with this position has to wait for [`allows_positions`](Self::allows_positions).
+    pub(crate) fn is_needed(&self, flushed: Lsn) -> bool {
+        let has_other_standbys = self.0.state.borrow().has_other_standbys;
+        has_other_standbys || flushed > self.limit()
+    }
+
+    /// Returns the highest position that an update may contain.
+    pub(crate) fn limit(&self) -> Lsn {
+        self.0.state.borrow().no_standbys_until.unwrap_or(Lsn(u64::MAX))
     }
 
     /// Reads the setting. Returns `false` if that is not possible.

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::field::display;
+use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pgoutput::{Oid, Xid};
 use waljet_pipeline::SourceChange;
@@ -192,7 +193,7 @@ impl VisibilityProbe {
             Ok(Err(_)) => temporary.await?,
             Err(_) => select_ok([shared.boxed(), temporary.boxed()]).await?.0,
         };
-        let names = note_standby_names(&self.state, &names, &self.application_name, &self.options)?;
+        let names = note_standby_names(&self.state, (&names, snapshot.wal_end), &self.application_name, &self.options)?;
         Ok(ProbeResult { snapshot, may_be_synchronous_standby: names == StandbyNames::Relay })
     }
 
@@ -231,14 +232,15 @@ impl Drop for LongWaitReport<'_> {
     }
 }
 
-/// Records the current `synchronous_standby_names`, and logs when it suspends or resumes the waiting.
+/// Records the current `synchronous_standby_names`, and logs when it suspends or resumes the waiting. `wal_end` is from
+/// the same statement.
 ///
 /// # Errors
 ///
 /// The setting does not allow the relay to stream.
 pub(crate) fn note_standby_names(
     state: &watch::Sender<SourceState>,
-    setting: &str,
+    (setting, wal_end): (&str, Lsn),
     application_name: &str,
     options: &SourceOptions,
 ) -> Result<StandbyNames, Fault> {
@@ -246,7 +248,10 @@ pub(crate) fn note_standby_names(
     let names = result.as_ref().map_or(StandbyNames::Wildcard, |names| *names);
     let matching = (names == StandbyNames::Relay && options.wait_until_visible).then(|| setting.to_owned());
     let has_others = matches!(names, StandbyNames::Others | StandbyNames::Wildcard);
-    state.send_if_modified(|state| std::mem::replace(&mut state.has_other_standbys, has_others) != has_others);
+    state.send_if_modified(|state| {
+        state.no_standbys_until = (names == StandbyNames::Empty).then_some(wal_end);
+        std::mem::replace(&mut state.has_other_standbys, has_others) != has_others
+    });
     if state.borrow().matching_standby_names == matching {
         return result;
     }

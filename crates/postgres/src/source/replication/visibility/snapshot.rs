@@ -12,7 +12,7 @@ pub(super) struct VisibilitySnapshot {
     /// The transactions before `xmax` that were in progress, in ascending order.
     in_progress: Vec<u64>,
     /// The end of the WAL just after the snapshot was taken.
-    wal_end: Lsn,
+    pub(super) wal_end: Lsn,
 }
 
 impl VisibilitySnapshot {
