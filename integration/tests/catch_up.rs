@@ -3,6 +3,7 @@
 //! The broker forgets ids after a second, so that no test here depends on its deduplication.
 
 mod locks;
+mod long_reads;
 mod races;
 
 use std::time::Duration;

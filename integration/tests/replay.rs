@@ -251,7 +251,7 @@ mod long {
         rig.settle(LIMIT).await?;
         let mut replay = start(&rig, &["replay", "--since", "1h", "--rate", "100", "--yes"])?;
         wait_for("copies", LIMIT, async || Ok::<_, anyhow::Error>(copied(&rig).await?.len() > 50)).await?;
-        let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE '%ORDER BY \"seq\"%' AND pid <> pg_backend_pid()";
+        let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE '%FETCH%waljet_0%' AND pid <> pg_backend_pid()";
         ensure!(client.query(terminate, &[]).await?.len() == 1, "the replay's session was not found");
         // These are committed after it began.
         commit_singly(&client, 100).await?;

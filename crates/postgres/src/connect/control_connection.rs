@@ -4,6 +4,7 @@
 //! transaction mode, a session cannot keep settings or prepared statements, so each transaction sends its settings.
 
 mod logging_in;
+pub(crate) mod long_read;
 mod statements;
 
 use std::collections::BTreeSet;

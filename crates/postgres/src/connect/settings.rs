@@ -30,7 +30,7 @@ pub(crate) const PINNED: &[(&str, &str)] = &[
     ("default_transaction_isolation", "read committed"),
     // If a policy would hide rows, the query fails. Hidden rows would not be published.
     ("row_security", "off"),
-    // The transaction stays open for as long as a table is read.
+    // Behind a pooler, a transaction stays open for as long as a table is read.
     ("idle_in_transaction_session_timeout", "0"),
     // PostgreSQL 18 reports a publication that was missing at a position in the WAL only as a warning.
     ("client_min_messages", "warning"),

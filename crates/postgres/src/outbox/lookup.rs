@@ -2,8 +2,8 @@
 //! index of published events), for a replay or for a refill, which rebuilds a stream that NATS has lost.
 //!
 //! One query joins the list of ids with all outbox tables. So each row of its result has the columns of every table,
-//! and those of the tables that lack the event are NULL. [`RowLookup::begin`] starts that query, and [`RowLookup::row`]
-//! reads its result one event at a time.
+//! and those of the tables that lack the event are NULL. [`RowLookup::begin`] has the server keep that result, and
+//! [`RowLookup::row`] reads it one event at a time, without a lock on the tables.
 //!
 //! An event's id may differ from its row's id, for example by a prefix for the table. An *id rule* describes that
 //! mapping. The settings can change it, so the journal records which rule applied from which stream sequence on.
@@ -24,6 +24,7 @@ use waljet_pipeline::{Columns, EventIds, OutboxOptions, TableLayout};
 
 use super::layout;
 use crate::connect::control_connection::ControlConnection;
+use crate::connect::control_connection::long_read::LongRead;
 use crate::connect::row::{flag, parsed, text};
 use crate::domains::resolved_atttypid;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
@@ -37,8 +38,10 @@ const BYTEA: Oid = Oid(17);
 /// How long the search for ids may take. Without an index, the whole table is read.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// No timeout, because the server waits while publishing is slow. Force an index scan, whatever the statistics say.
-const SETTINGS: &[(&str, &str)] = &[("statement_timeout", "0"), ("enable_seqscan", "off"), ("jit", "off")];
+/// No timeouts, because the server waits while publishing is slow, and for a migration. Force an index scan, whatever
+/// the statistics say.
+const SETTINGS: &[(&str, &str)] =
+    &[("statement_timeout", "0"), ("lock_timeout", "0"), ("enable_seqscan", "off"), ("jit", "off")];
 
 /// The usual maximum difference between a row's time and its commit time: ten minutes, in microseconds.
 const COMMIT_TIME_MARGIN_MICROS: i64 = 600_000_000;
@@ -215,7 +218,11 @@ impl RowLookup {
     pub async fn begin(&mut self, entries: &[JournalEntry]) -> Result<(), Fault> {
         (self.rows, self.next) = (None, None);
         if !self.tables.is_empty() {
-            self.rows = Some(Box::pin(self.control.stream(CONTEXT, &self.query(entries)).await?));
+            let tables: Vec<&TableName> = self.tables.iter().map(|table| &table.name).collect();
+            let cursors = [self.query(entries)];
+            let read = LongRead { context: CONTEXT, tables: &tables, cursors: &cursors, ..LongRead::default() };
+            self.control.long_read(read).await?;
+            self.rows = Some(Box::pin(self.control.fetch_all(CONTEXT).await?));
         }
         Ok(())
     }
@@ -235,7 +242,15 @@ impl RowLookup {
                 table.join("t", "wanted.id", entries),
                 table.id_column()
             );
-            for row in self.control.rows_within("look for the rows of events", &sql, SCAN_TIMEOUT).await? {
+            let (context, queries) = ("look for the rows of events", [sql]);
+            // Without an index, the whole table is read. A shared session may be in a transaction of its own.
+            let rows = if table.id.is_indexed || Arc::strong_count(&self.control) > 1 {
+                self.control.rows_within(context, &queries[0], SCAN_TIMEOUT).await?
+            } else {
+                let read = LongRead { context, tables: &[&table.name], queries: &queries, ..LongRead::default() };
+                self.control.long_read(read).await?
+            };
+            for row in rows {
                 found.insert(parsed::<usize>(&row, "number")?);
             }
         }

@@ -20,6 +20,7 @@ use waljet_fault::{Code, Fault};
 use waljet_pipeline::{ColumnZone, EventIds, IdDigest, Visible};
 
 use crate::connect::control_connection::ControlConnection;
+use crate::connect::control_connection::long_read::LongRead;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, text};
 use crate::error::{CATCH_UP, OPEN_TRANSACTION, hint_grant, timed_out};
@@ -288,9 +289,10 @@ impl RowOptions {
     /// Runs a query that may read the whole table.
     pub(super) async fn read(&self, sql: &str, mut each: impl FnMut(&SimpleQueryRow)) -> Result<(), Fault> {
         let control = ControlConnection::connect(&self.connect).await?;
-        control.set(&[("statement_timeout", "0")]).await?;
-        let context = format!("read the rows of {}", self.table);
-        let mut rows = Box::pin(control.stream(&context, sql).await.map_err(|fault| self.hint_select(fault))?);
+        let (context, cursors) = (format!("read the rows of {}", self.table), [sql.to_owned()]);
+        let read = LongRead { context: &context, tables: &[&self.table], cursors: &cursors, ..LongRead::default() };
+        control.long_read(read).await.map_err(|fault| self.hint_select(fault))?;
+        let mut rows = Box::pin(control.fetch_all(&context).await?);
         while let Some(message) =
             timeout(NEXT_ROW_TIMEOUT, rows.next()).await.map_err(|_| timed_out(&context, NEXT_ROW_TIMEOUT))?
         {
@@ -306,9 +308,9 @@ impl RowOptions {
     /// Like [`read`](Self::read), for a query with at most one row.
     async fn first_row(&self, sql: &str) -> Result<Option<SimpleQueryRow>, Fault> {
         let control = ControlConnection::connect(&self.connect).await?;
-        control.set(&[("statement_timeout", "0")]).await?;
-        let rows = control.rows_within(&format!("read the rows of {}", self.table), sql, NEXT_ROW_TIMEOUT).await;
-        Ok(rows.map_err(|fault| self.hint_select(fault))?.pop())
+        let (context, queries) = (format!("read the rows of {}", self.table), [sql.to_owned()]);
+        let read = LongRead { context: &context, tables: &[&self.table], queries: &queries, ..LongRead::default() };
+        Ok(control.long_read(read).await.map_err(|fault| self.hint_select(fault))?.pop())
     }
 
     async fn is_true(&self, condition: &str) -> Result<bool, Fault> {

@@ -3,7 +3,7 @@
 //!
 //! Each statement is a short transaction of its own. So no snapshot keeps VACUUM from working, no lock delays the
 //! cleanup or producers, and no index is needed. The rows come in no particular order. A row that is updated meanwhile
-//! may come twice, or not at all.
+//! may come twice, or not at all. A rewrite of the table moves all rows to other pages, so the scan then starts again.
 
 use std::time::{Duration, Instant};
 
@@ -33,12 +33,13 @@ const SLOW_STATEMENT_THRESHOLD: Duration = Duration::from_millis(50);
 /// The maximum number of pages per statement and partition. They take the server less than a millisecond, so no
 /// producer waits long for a CPU core.
 const MAX_PAGES: u64 = 16;
-/// How long to wait for the next row.
-const ROW_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for the next row. A migration may have locked the table.
+const ROW_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Planner settings that force a TID range scan. Any other plan would read the whole table for each range of pages.
 const SETTINGS: &[(&str, &str)] = &[
-    ("statement_timeout", "10min"),
+    ("statement_timeout", "1h"),
+    ("lock_timeout", "0"),
     ("enable_tidscan", "on"),
     ("enable_seqscan", "off"),
     ("enable_indexscan", "off"),
@@ -99,6 +100,8 @@ pub struct TableScan {
     page: u64,
     /// The number of pages of the largest partition, or of the table itself.
     pages: u64,
+    /// The files of the table when the scan began.
+    files: String,
     /// The number of pages for the next statement.
     batch: u64,
 }
@@ -148,14 +151,8 @@ impl TableScan {
             // The condition is either returned as a column, or filters the rows.
             let (selected, read) = if options.with_others { (&*condition, "true") } else { ("true", &*condition) };
 
-            let size = format!(
-                "WITH RECURSIVE tree \
-                 AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
-                 SELECT max(pg_relation_size(oid)) / current_setting('block_size')::bigint AS pages FROM tree",
-                table.oid()
-            );
-            let size = control.row(&format!("read the size of {table}"), &size).await?;
             control.set(SETTINGS).await?;
+            let (files, pages) = read_files(&control, table).await?;
             columns.retain(|column| is_mapped(names, &column.name));
             let list: String = columns.iter().map(|column| quote_ident(&column.name) + ", ").collect();
             let select = format!(
@@ -171,8 +168,8 @@ impl TableScan {
                 select,
                 time,
                 page: 0,
-                // One statement runs even for an empty table, so that a missing privilege is reported.
-                pages: text(&size, "pages").parse::<u64>().unwrap_or(0).max(1),
+                pages,
+                files,
                 batch: 1,
             })
         })
@@ -216,6 +213,17 @@ impl TableScan {
         // Adapt the batch size to keep statements short.
         self.batch = if began.elapsed() < SLOW_STATEMENT_THRESHOLD { self.batch * 2 } else { self.batch / 2 }
             .clamp(1, MAX_PAGES);
+        if self.page >= self.pages {
+            let (files, pages) = read_files(&self.control, &self.table).await?;
+            // A new partition has only new rows, and a dropped one has taken no others with it.
+            let is_rewritten = |before: &str| {
+                let table = before.split_inclusive(':').next().unwrap_or_default();
+                files.split(' ').any(|now| now.starts_with(table) && now != before)
+            };
+            if self.files.split(' ').any(is_rewritten) {
+                (self.files, self.pages, self.page) = (files, pages, 0);
+            }
+        }
         Ok(self.page < self.pages)
     }
 
@@ -236,6 +244,20 @@ impl TableScan {
     fn failed(&self, context: &str, error: tokio_postgres::Error) -> Fault {
         self.table.hint_select(self.control.failed(context, error), &self.role)
     }
+}
+
+/// Returns `OID:FILE` for the table and each of its partitions, separated by spaces, and the number of pages of the
+/// largest. That is at least one, so that a missing privilege is reported even for an empty table.
+async fn read_files(control: &ControlConnection, table: &TableName) -> Result<(String, u64), Fault> {
+    let sql = format!(
+        "WITH RECURSIVE tree AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
+         SELECT string_agg(concat(oid, ':', pg_relation_filenode(oid)), ' ') AS files, \
+         max(pg_relation_size(oid)) / current_setting('block_size')::bigint AS pages FROM tree",
+        table.oid()
+    );
+    let row = control.rows_within(&format!("read the size of {table}"), &sql, ROW_TIMEOUT).await?.pop();
+    let row = row.ok_or_else(|| error::protocol("it sent no size"))?;
+    Ok((text(&row, "files").to_owned(), text(&row, "pages").parse::<u64>().unwrap_or(0).max(1)))
 }
 
 /// Reads all columns of a table, which must have the required ones.

@@ -10,49 +10,43 @@
 //! The source returns all rows as one transaction, table after table, ordered by their sequence column. The commit
 //! order is no longer known. But within one ordering key, the sequence order equals the commit order if the key's
 //! transactions wait for each other. See `docs/contributing/decisions/0009`.
+//!
+//! The server keeps all selected rows before the first one is returned (see `kept_rows`). So each source has exactly one
+//! snapshot, whatever happens to the tables while it is read.
 
+mod kept_rows;
 mod preview;
-mod rewrite;
 mod times;
 mod without_slot;
 
-use std::collections::VecDeque;
-use std::pin::Pin;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
-use tokio_postgres::{SimpleQueryMessage, SimpleQueryStream};
 use waljet_event::Lsn;
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Action, Code, Fault, hint};
+use waljet_fault::{Action, Fault, hint};
 use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
 use waljet_pipeline::restore::catch_up::TableSnapshot;
 use waljet_pipeline::{
-    ChangeSource, ColumnLayout, ColumnZone, Confirmed, EventIds, Frame, Identity, Resume, SourceChange, TableLayout,
-    Visible, constant,
+    ChangeSource, ColumnZone, Confirmed, EventIds, Frame, Identity, Resume, SourceChange, Visible, constant,
 };
 
+use self::kept_rows::{KeptRows, Selection};
 use super::catch_up_lock::CatchUpLock;
 use super::replay::read_clock;
 use crate::connect::commands;
-use crate::connect::control_connection::{ControlConnection, REPEATABLE_READ};
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::control_connection::long_read::Cursor;
 use crate::connect::dial::ServerSocket;
 use crate::connect::identify::identify_with_end;
 use crate::connect::keepalives::ReadPattern;
 use crate::connect::options::ConnectOptions;
-use crate::connect::row::{optional, text, value};
 use crate::connect::server_error::ServerError;
-use crate::connect::server_error::from_client;
 use crate::connect::wire::Wire;
-use crate::domains::resolved_atttypid;
 use crate::error;
-use crate::error::{CATCH_UP, REPLAY_TABLE, TABLE_MISSING};
+use crate::error::{CATCH_UP, REPLAY_TABLE};
 use crate::options::TableName;
-use crate::outbox::layout;
-use crate::outbox::row::not_stored;
-use crate::outbox::row::order::order_by;
 use crate::outbox::search::{is_aggregate, is_id};
 use crate::outbox::time_zone::value_at;
 use crate::setup::slot;
@@ -225,13 +219,9 @@ pub struct TableSource {
     identity: Identity,
     /// The end position of the one transaction that the source returns.
     at: Lsn,
-    /// Keeps the exported snapshot valid.
-    _snapshot: Option<Wire<ServerSocket>>,
-    /// The session with the transaction that reads the tables.
+    /// The session that has the rows.
     control: ControlConnection,
-    role: String,
-    /// The tables that are not read yet.
-    remaining: VecDeque<PendingTable>,
+    rows: KeptRows,
     current: Option<CurrentTable>,
     state: TableReadState,
     done: watch::Sender<bool>,
@@ -243,21 +233,10 @@ impl std::fmt::Debug for TableSource {
     }
 }
 
-/// A table that is not read yet.
-struct PendingTable {
-    name: TableName,
-    layout: TableLayout,
-    /// The `FROM` clause for its rows.
-    from: String,
-    /// What follows `ORDER BY`.
-    order: String,
-}
-
 /// The table that is being read.
 struct CurrentTable {
     table: Oid,
-    columns: Vec<String>,
-    rows: Pin<Box<SimpleQueryStream>>,
+    cursor: Cursor,
 }
 
 /// The reason for reading the tables.
@@ -280,28 +259,10 @@ enum TableReadState {
 }
 
 impl TableSource {
-    /// Creates an unconnected source whose end position is `identity.wal_end`. `control` must already have begun the
-    /// transaction that reads the tables.
-    fn new(
-        purpose: ReadPurpose,
-        identity: Identity,
-        control: ControlConnection,
-        role: String,
-        remaining: VecDeque<PendingTable>,
-    ) -> Self {
+    /// Creates an unconnected source whose end position is `identity.wal_end`.
+    fn new(purpose: ReadPurpose, identity: Identity, control: ControlConnection, rows: KeptRows) -> Self {
         let (at, done) = (identity.wal_end, watch::Sender::new(false));
-        Self {
-            purpose,
-            identity,
-            at,
-            _snapshot: None,
-            control,
-            role,
-            remaining,
-            current: None,
-            state: TableReadState::Unconnected,
-            done,
-        }
+        Self { purpose, identity, at, control, rows, current: None, state: TableReadState::Unconnected, done }
     }
 
     /// Creates the slot and starts to read the tables with its snapshot.
@@ -316,32 +277,40 @@ impl TableSource {
                 slot::validate_name(name)?;
             }
             let control = ControlConnection::connect(&options.connect).await?;
-            let parts = pending_tables(&control, &options.tables).await?;
-            let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
-            let system = commands::identity(&mut wire).await?;
-            lock.check().await?;
-            let (at, snapshot) = create_slot(&mut wire, &control, &options).await?;
-            let identity = Identity { wal_end: at, slot_confirmed: stored_before(&options.tables, at), ..system };
-            let role = options.connect.user().to_owned();
-            let started = begin_snapshot_read(&control, &parts, &role, &snapshot).await;
-            let (visible, rows) = match started {
-                Ok(started) => started,
-                Err(fault) => {
-                    // Drop the slot, because a slot that nobody reads keeps all WAL.
-                    drop(wire);
-                    if let SlotLifetime::Kept(name, _) = &options.slot {
-                        lock.drop_slot(name).await.ok();
-                    }
-                    return Err(fault);
-                }
+            let selection = Selection::CatchUp(&options.tables);
+            let (system, at, rows) = loop {
+                // Report a missing column or privilege before there is a slot.
+                selection.queries(&control).await?;
+                // The exported snapshot is valid for as long as this connection is open.
+                let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
+                let system = commands::identity(&mut wire).await?;
+                lock.check().await?;
+                let (at, snapshot) = create_slot(&mut wire, &control, &options).await?;
+                let first = format!(
+                    "SET TRANSACTION READ ONLY; SET TRANSACTION SNAPSHOT {}; SELECT pg_current_snapshot() AS snapshot;",
+                    quote_literal(&snapshot)
+                );
+                let failure = match selection.try_keep(&control, &first).await {
+                    Ok(Some(rows)) => break (system, at, rows),
+                    Ok(None) => None,
+                    Err(fault) => Some(fault),
+                };
+                // After a failure, nobody would read the slot, and it would keep all WAL. After a rewrite, only a new
+                // snapshot shows the rows, and only the snapshot of a new slot ends exactly where that slot begins.
+                drop(wire);
+                let dropped = match &options.slot {
+                    SlotLifetime::Kept(name, _) => lock.drop_slot(name).await,
+                    SlotLifetime::Temporary => Ok(()),
+                };
+                failure.map_or(dropped, Err)?;
             };
+            let identity = Identity { wal_end: at, slot_confirmed: stored_before(&options.tables, at), ..system };
             let table_snapshot = TableSnapshot {
                 at: Confirmed { history: identity.history, lsn: at },
-                visible: Visible { snapshot: visible, after: at },
-                rows,
+                visible: Visible { snapshot: rows.first_value("snapshot")?, after: at },
+                rows: rows.count,
             };
-            let source = Self::new(ReadPurpose::CatchUp, identity, control, role, parts);
-            Ok((Self { _snapshot: Some(wire), ..source }, table_snapshot))
+            Ok((Self::new(ReadPurpose::CatchUp, identity, control, rows), table_snapshot))
         })
     }
 
@@ -354,21 +323,11 @@ impl TableSource {
     pub fn replay(options: &ReplayRows) -> BoxFuture<'_, Result<(Self, u64), Fault>> {
         Box::pin(async move {
             let control = ControlConnection::connect(&options.connect).await?;
-            let mut parts = VecDeque::new();
-            for table in &options.tables {
-                let from = options.source(table)?;
-                parts.push_back(
-                    PendingTable::read(&control, &table.table, table.needed(), &from, &quote_ident(&table.order))
-                        .await?,
-                );
-            }
             let (history, at) = identify_with_end(&options.connect, &control).await?;
             let identity = Identity { slot_confirmed: at, ..Identity::new(history, at) };
-            control.set(&[("statement_timeout", "0")]).await?;
-            control.begin("start to read", REPEATABLE_READ).await?;
-            let role = options.connect.user().to_owned();
-            let rows = count_rows(&control, &parts, &role, REPLAY_TABLE).await.map_err(explain_type_mismatch)?;
-            Ok((Self::new(ReadPurpose::Replay, identity, control, role, parts), rows))
+            let rows = Selection::Replay(options).keep(&control, "").await.map_err(explain_type_mismatch)?;
+            let count = rows.count;
+            Ok((Self::new(ReadPurpose::Replay, identity, control, rows), count))
         })
     }
 
@@ -406,40 +365,23 @@ impl TableSource {
     }
 
     /// Starts to read the next table. Returns `None` after the last one.
-    async fn next_table(&mut self) -> Result<Option<SourceChange>, Fault> {
-        let Some(part) = self.remaining.front() else { return Ok(None) };
-        let rows = self
-            .control
-            .stream("read the table", &part.sql())
-            .await
-            .map_err(|fault| part.hint_missing_select(fault, &self.role))?;
-        let Some(PendingTable { layout, .. }) = self.remaining.pop_front() else { return Ok(None) };
-        let columns = layout.columns.iter().map(|column| column.name.clone()).collect();
-        self.current = Some(CurrentTable { table: layout.table, columns, rows: Box::pin(rows) });
-        Ok(Some(SourceChange::Layout(Box::new(layout))))
+    fn next_table(&mut self) -> Option<SourceChange> {
+        let (index, layout) = self.rows.remaining.pop_front()?;
+        self.current = Some(CurrentTable { table: layout.table, cursor: Cursor::new(index) });
+        Some(SourceChange::Layout(Box::new(layout)))
     }
 
     /// Reads the next row of the current table. Returns `None` after the last one.
     async fn row(&mut self) -> Result<Option<SourceChange>, Fault> {
-        loop {
-            let Some(current) = &mut self.current else { return Ok(None) };
-            match current.rows.next().await {
-                None => self.current = None,
-                Some(Ok(SimpleQueryMessage::Row(row))) => {
-                    let read = |column: &String| match value(&row, column) {
-                        Some(text) => ColumnValue::Text(text.as_bytes()),
-                        None => ColumnValue::Null,
-                    };
-                    let row: Tuple = current.columns.iter().map(read).collect();
-                    return Ok(Some(SourceChange::Insert { table: current.table, row }));
-                }
-                Some(Ok(_)) => {}
-                Some(Err(cause)) => {
-                    let fault = from_client("read the table", cause);
-                    return Err(self.interrupted("reading the table failed").cause(fault));
-                }
-            }
-        }
+        let Some(CurrentTable { table, cursor }) = &mut self.current else { return Ok(None) };
+        let table = *table;
+        let fetched = cursor.next(&self.control, "read the table").await;
+        let Some(row) = fetched.map_err(|fault| self.interrupted("reading the table failed").cause(fault))? else {
+            return Ok(None);
+        };
+        let read = |index| row.get(index).map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes()));
+        let row: Tuple = (0..row.len()).map(read).collect();
+        Ok(Some(SourceChange::Insert { table, row }))
     }
 }
 
@@ -467,9 +409,11 @@ impl ChangeSource for TableSource {
                 if let Some(row) = self.row().await? {
                     return Ok(self.frame(row));
                 }
-                if let Some(layout) = self.next_table().await? {
+                if let Some(layout) = self.next_table() {
                     return Ok(self.frame(layout));
                 }
+                // If this fails, the session has ended, and its cursors with it.
+                self.control.close_cursors("end the read").await.ok();
                 self.state = TableReadState::Committed;
                 Ok(self.frame(SourceChange::Commit { commit_lsn, end_lsn: self.at }))
             }
@@ -492,65 +436,6 @@ impl ChangeSource for TableSource {
     async fn close(&mut self, _: Option<Confirmed>) -> Result<(), Fault> {
         Ok(())
     }
-}
-
-impl PendingTable {
-    /// Reads the table's columns from the catalog. `from` is the `FROM` clause for its rows.
-    async fn read(
-        control: &ControlConnection,
-        table: &TableName,
-        needed: impl IntoIterator<Item = &String>,
-        from: &str,
-        order: &str,
-    ) -> Result<Self, Fault> {
-        let name = quote_literal(&table.quoted());
-        let sql = format!(
-            "SELECT a.attrelid, a.attname, {} FROM pg_attribute a WHERE a.attrelid = to_regclass({name}) \
-             AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated IN ('', 's') ORDER BY a.attnum",
-            resolved_atttypid()
-        );
-        let rows = control.rows("read the table's columns", &sql).await?;
-        let Some(first) = rows.first() else {
-            return Err(Fault::new(TABLE_MISSING, format!("table {table} does not exist")));
-        };
-        let columns: Vec<ColumnLayout> = rows.iter().map(layout::column).collect();
-        for column in needed {
-            if !columns.iter().any(|found| found.name == *column) {
-                let what = format!("table {table} has no column {column:?}, which this command needs");
-                return Err(Fault::new(error::COLUMN_MISSING, what).hint(
-                    "set outbox.columns.sequence to a column that increases with each insert, outbox.columns.xid to a \
-                     column of type xid8 with the transaction, and outbox.columns.created_at to a column with the \
-                     time; use \"\" if there is none",
-                ));
-            }
-        }
-        let layout = layout::table(Oid(text(first, "attrelid").parse().unwrap_or(0)), table, columns);
-        Ok(Self { name: table.clone(), layout, from: from.to_owned(), order: order.to_owned() })
-    }
-
-    /// Returns the query that reads the table.
-    fn sql(&self) -> String {
-        let names: Vec<String> = self.layout.columns.iter().map(|column| quote_ident(&column.name)).collect();
-        format!("SELECT {} {} ORDER BY {}", names.join(", "), self.from, self.order)
-    }
-
-    /// Adds a hint with the missing privilege, if that is the fault.
-    fn hint_missing_select(&self, fault: Fault, role: &str) -> Fault {
-        error::hint_grant(fault, "SELECT", &self.name.quoted(), role)
-    }
-}
-
-/// Reads the columns of the tables of a catch-up.
-async fn pending_tables(control: &ControlConnection, tables: &[TableRows]) -> Result<VecDeque<PendingTable>, Fault> {
-    let mut parts = VecDeque::new();
-    for rows in tables {
-        let column = rows.sequence.as_ref().or(rows.created_at.as_ref());
-        let needed = rows.stored.iter().map(|(xid, _)| xid).chain(column);
-        let order = order_by(column.map(String::as_str), rows.sequence.is_some());
-        let from = format!("FROM {}{}", rows.table.quoted(), not_stored(rows.stored.as_ref(), rows.filter.as_deref()));
-        parts.push_back(PendingTable::read(control, &rows.table, needed, &from, &order).await?);
-    }
-    Ok(parts)
 }
 
 /// Returns a position before which no row of the catch-up can have been published: the earliest position of the tables'
@@ -583,43 +468,3 @@ async fn create_slot(
     };
     parse().ok_or_else(|| error::protocol("its response to CREATE_REPLICATION_SLOT is not valid"))
 }
-
-/// Starts a transaction with the snapshot. Returns the snapshot's text and the number of rows.
-async fn begin_snapshot_read(
-    control: &ControlConnection,
-    parts: &VecDeque<PendingTable>,
-    role: &str,
-    snapshot: &str,
-) -> Result<(String, u64), Fault> {
-    control.set(&[("statement_timeout", "0")]).await?;
-    // The wait for the snapshot may have been long.
-    control.check_policies().await?;
-    let first = format!("SET TRANSACTION READ ONLY; SET TRANSACTION SNAPSHOT {};", quote_literal(snapshot));
-    control.begin_locked("use the slot's snapshot", REPEATABLE_READ, &first).await?;
-    let row = control.row("read the snapshot", "SELECT pg_current_snapshot() AS snapshot").await?;
-    let visible = optional(&row, "snapshot").unwrap_or_default();
-    Ok((visible, count_rows(control, parts, role, CATCH_UP).await?))
-}
-
-/// Counts the rows in the open transaction, so that progress can be shown. Fails with `code` if its snapshot hides a
-/// table's rows.
-async fn count_rows(
-    control: &ControlConnection,
-    parts: &VecDeque<PendingTable>,
-    role: &str,
-    code: Code,
-) -> Result<u64, Fault> {
-    let mut rows = 0;
-    for part in parts {
-        let count = format!("SELECT count(*) AS rows {}", part.from);
-        // Counting reads whole tables, so it has a long limit.
-        let row = control.rows_within("count the rows", &count, COUNT_TIMEOUT).await;
-        let row = row.map_err(|fault| part.hint_missing_select(fault, role))?;
-        rewrite::check(control, &part.name, code).await?;
-        rows += row.first().and_then(|row| text(row, "rows").parse::<u64>().ok()).unwrap_or(0);
-    }
-    Ok(rows)
-}
-
-/// How long counting may take.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(3600);

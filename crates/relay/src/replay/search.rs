@@ -156,7 +156,7 @@ impl SourceSearch<'_> {
         if request.until.is_none() && request.ids.is_empty() {
             let now = server_time(&config.source.connect).await?;
             if let Some(time) = headers::commit_time(now)
-                && source.is_before(&rows.tables, &time).await?
+                && source.is_before(&time).await?
             {
                 request.until = Some(now);
             }

@@ -4,10 +4,7 @@
 use waljet_fault::Fault;
 use waljet_pipeline::Identity;
 
-use super::{
-    ConnectOptions, ControlConnection, REPEATABLE_READ, ReadPurpose, TableRows, TableSource, identify_with_end,
-    pending_tables,
-};
+use super::{ConnectOptions, ControlConnection, ReadPurpose, Selection, TableRows, TableSource, identify_with_end};
 
 impl TableSource {
     /// Starts to read the rows that are committed now. It changes nothing.
@@ -17,11 +14,9 @@ impl TableSource {
     /// A column is missing, or the role may not read a table.
     pub async fn preview(connect: &ConnectOptions, tables: &[TableRows]) -> Result<Self, Fault> {
         let control = ControlConnection::connect(connect).await?;
-        let parts = pending_tables(&control, tables).await?;
         let (history, at) = identify_with_end(connect, &control).await?;
-        control.set(&[("statement_timeout", "0")]).await?;
-        control.begin("start to read", REPEATABLE_READ).await?;
+        let rows = Selection::CatchUp(tables).keep(&control, "").await?;
         let identity = Identity { slot_confirmed: at, ..Identity::new(history, at) };
-        Ok(Self::new(ReadPurpose::Replay, identity, control, connect.user().to_owned(), parts))
+        Ok(Self::new(ReadPurpose::Replay, identity, control, rows))
     }
 }

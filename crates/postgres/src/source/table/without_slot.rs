@@ -10,11 +10,9 @@ use waljet_pipeline::poll::LeaseStore;
 use waljet_pipeline::restore::catch_up::TableSnapshot;
 use waljet_pipeline::{Confirmed, Identity, Visible};
 
-use super::{ReadPurpose, TableRows, TableSource, count_rows, pending_tables, stored_before};
-use crate::connect::control_connection::{ControlConnection, REPEATABLE_READ};
+use super::{ReadPurpose, Selection, TableRows, TableSource, stored_before};
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
-use crate::connect::row::parsed;
-use crate::error::CATCH_UP;
 
 impl TableSource {
     /// Takes a snapshot, without waiting for open transactions. Returns a source that reads the tables in that
@@ -32,33 +30,27 @@ impl TableSource {
         server: &Identity,
     ) -> Result<(Self, TableSnapshot), Fault> {
         let control = ControlConnection::connect(connect).await?;
-        let unread_tables = pending_tables(&control, tables).await?;
-        control.set(&[("statement_timeout", "0")]).await?;
-
-        // Lock the tables before taking the snapshot. Otherwise `TRUNCATE` or `ALTER TABLE` could rewrite a table
-        // afterwards, and a rewritten table looks empty to an older snapshot.
-        let lock_statements: String =
+        // Lock the tables before taking the snapshot, so that none of their partitions is detached in between.
+        let locks: String =
             tables.iter().map(|rows| format!("LOCK {} IN ACCESS SHARE MODE;", rows.table.quoted())).collect();
-        control.begin_locked("lock the tables", REPEATABLE_READ, &lock_statements).await?;
-        let sql = format!("SELECT pg_current_snapshot() AS snapshot, {} AS at", control.wal.position());
-        let row = control.row("read the snapshot", &sql).await?;
-        let snapshot_lsn: Lsn = parsed(&row, "at")?;
+        let first = format!("{locks}SELECT pg_current_snapshot() AS snapshot, {} AS at;", control.wal.position());
+        let rows = Selection::CatchUp(tables).keep(&control, &first).await?;
+        let snapshot_lsn: Lsn = rows.first_value("at")?;
 
         // The snapshot may show asynchronous commits that a crash could still undo, and their events must not be
         // published. Renewing the lease is a commit that flushes all earlier WAL, which makes those commits durable.
         // If the server crashes before the flush, `control` loses its connection, and its next statement fails.
         lease.renew().await?;
 
-        let role = connect.user().to_owned();
         let snapshot = TableSnapshot {
             at: Confirmed { history: server.history, lsn: snapshot_lsn },
-            visible: Visible { snapshot: parsed(&row, "snapshot")?, after: snapshot_lsn },
-            rows: count_rows(&control, &unread_tables, &role, CATCH_UP).await?,
+            visible: Visible { snapshot: rows.first_value("snapshot")?, after: snapshot_lsn },
+            rows: rows.count,
         };
         // The pipeline expects every source to report a slot's position. Without a slot, report a position before
         // which none of these rows can have been published.
         let slot_confirmed = stored_before(tables, snapshot_lsn);
         let identity = Identity { wal_end: snapshot_lsn, slot_confirmed, publication: None, ..server.clone() };
-        Ok((Self::new(ReadPurpose::CatchUp, identity, control, role, unread_tables), snapshot))
+        Ok((Self::new(ReadPurpose::CatchUp, identity, control, rows), snapshot))
     }
 }

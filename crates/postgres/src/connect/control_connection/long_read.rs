@@ -1,0 +1,244 @@
+//! Reads outbox tables at length without blocking the service.
+//!
+//! A query keeps its lock on a table until the client has taken the last row. A migration would wait for that lock, and
+//! every insert behind the migration. So a long read declares a cursor `WITH HOLD` and commits at once. The server then
+//! copies the result to a temporary file, and releases the locks and the snapshot. The rows can be fetched at any
+//! pace, and no change of the table affects them.
+//!
+//! Copying takes time, too. Meanwhile, a second session watches for anybody who waits for our locks, and then cancels
+//! the read. No row has been used at that point, so the caller simply starts again.
+
+use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use tokio::time::timeout;
+use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream};
+use waljet_fault::Fault;
+
+use super::{ControlConnection, READ_COMMITTED, REPEATABLE_READ, RESPONSE_TIMEOUT};
+use crate::connect::row::{flag, if_present};
+use crate::connect::server_error::ServerError;
+use crate::error;
+use crate::options::TableName;
+use crate::sql::quote_literal;
+
+/// How long it may take to read whole tables, or to wait for a migration.
+const READ_TIMEOUT: Duration = Duration::from_secs(3600);
+const NO_SERVER_TIMEOUTS: &str = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;";
+/// How often to look for sessions that wait for the read. A shorter read needs no second connection.
+const WATCH_INTERVAL: Duration = Duration::from_millis(400);
+/// The SQLSTATE of a cancelled statement.
+const QUERY_CANCELED: &str = "57014";
+/// The number of rows in one `FETCH`. The server copies them once more before it sends the first.
+const FETCH_ROWS: usize = 4096;
+
+/// One transaction that reads tables in one snapshot.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LongRead<'a> {
+    /// A verb and its object, for error messages.
+    pub(crate) context: &'a str,
+    /// The tables that are read.
+    pub(crate) tables: &'a [&'a TableName],
+    /// Short statements that run before any other takes the snapshot, each with a semicolon.
+    pub(crate) first: &'a str,
+    /// Queries with small results, which are returned after those of `first`.
+    pub(crate) queries: &'a [String],
+    /// Queries whose results the server keeps, each for the [`Cursor`] with its index.
+    pub(crate) cursors: &'a [String],
+}
+
+/// The result of one attempt at a [`LongRead`].
+#[derive(Debug)]
+pub(crate) enum Attempt {
+    Read(Vec<SimpleQueryRow>),
+    /// The read was cancelled, because another session was waiting for its locks.
+    Yielded,
+    /// A table was rewritten or replaced after the snapshot was taken, and looks empty in it.
+    Rewritten,
+}
+
+impl ControlConnection {
+    /// Repeats a read until it succeeds. It must take its own snapshot.
+    pub(crate) async fn long_read(&self, read: LongRead<'_>) -> Result<Vec<SimpleQueryRow>, Fault> {
+        loop {
+            if let Attempt::Read(rows) = self.try_long_read(read).await? {
+                return Ok(rows);
+            }
+        }
+    }
+
+    /// Waits until no migration has a lock on a table, or is waiting for one.
+    pub(crate) async fn wait_for_migration(&self, table: &TableName) -> Result<(), Fault> {
+        let sql = format!("{NO_SERVER_TIMEOUTS} SELECT FROM {} LIMIT 0", table.quoted());
+        self.rows_within(&format!("read table {table}"), &sql, READ_TIMEOUT).await.map(drop)
+    }
+
+    /// Makes one attempt at a read. Afterwards, the session has no lock and no snapshot. After a fault, it must not be
+    /// used any more.
+    pub(crate) fn try_long_read<'a>(&'a self, read: LongRead<'a>) -> BoxFuture<'a, Result<Attempt, Fault>> {
+        Box::pin(async move {
+            let LongRead { context, tables, first, queries, cursors } = read;
+            self.is_private.fetch_or(!cursors.is_empty(), Ordering::Relaxed);
+            self.note_begun();
+            let first = format!("{NO_SERVER_TIMEOUTS}{first}");
+            let first = self.local().map(|local| local.statements(REPEATABLE_READ, &first)).unwrap_or(first);
+            let begin = format!("BEGIN ISOLATION LEVEL {REPEATABLE_READ};{first}SELECT pg_backend_pid() AS pid");
+            self.set_in_transaction(true);
+            let mut rows = self.run_standalone(context, &begin, READ_TIMEOUT).await?;
+            let pid = rows.pop().and_then(|row| if_present(&row, "pid")?.parse().ok());
+            let pid = pid.ok_or_else(|| error::protocol("it sent no process id"))?;
+
+            let declare = |(index, query)| format!("DECLARE waljet_{index} NO SCROLL CURSOR WITH HOLD FOR {query}");
+            // Behind a pooler, the session may have cursors of a reader that was killed.
+            let mut statements = vec!["CLOSE ALL".to_owned()];
+            statements.extend(cursors.iter().enumerate().map(declare));
+            statements.extend_from_slice(queries);
+            // The queries have locked the tables by now, so no rewrite can follow this check.
+            statements.extend(tables.iter().map(|table| rewritten_query(table)));
+            statements.push("COMMIT".to_owned());
+            // A pooler gives the session to other clients unless a transaction is open. This one takes no lock.
+            let keeping =
+                self.local().filter(|_| !cursors.is_empty()).map(|local| local.statements(READ_COMMITTED, ""));
+            statements.extend(keeping.as_ref().map(|settings| format!("BEGIN;{settings}")));
+
+            let Some(found) = self.run_yielding(context, &statements.join(";"), pid).await? else {
+                tracing::info!("a session is waiting for a lock on the outbox; starting again to {context} after it");
+                self.run_standalone(context, "ROLLBACK", RESPONSE_TIMEOUT).await?;
+                self.set_in_transaction(false);
+                return Ok(Attempt::Yielded);
+            };
+            self.set_in_transaction(keeping.is_some());
+            self.note_ended();
+            if found.iter().any(|row| if_present(row, "rewritten").is_some()) {
+                tracing::info!("the outbox was rewritten; starting again to {context}");
+                self.close_cursors(context).await?;
+                return Ok(Attempt::Rewritten);
+            }
+            rows.extend(found);
+            Ok(Attempt::Read(rows))
+        })
+    }
+
+    /// Runs a request in the session `pid`. Returns `None` if it had to be cancelled.
+    async fn run_yielding(&self, context: &str, sql: &str, pid: i32) -> Result<Option<Vec<SimpleQueryRow>>, Fault> {
+        let mut request = pin!(self.run_standalone(context, sql, READ_TIMEOUT));
+        let (mut watcher, mut may_be_cancelled) = (None, false);
+        loop {
+            // The watcher runs only while this request is open, so it cannot cancel a later one.
+            match timeout(WATCH_INTERVAL, &mut request).await {
+                Ok(Err(fault)) if may_be_cancelled && ServerError::has_sqlstate(&fault, QUERY_CANCELED) => {
+                    return Ok(None);
+                }
+                Ok(result) => return result.map(Some),
+                Err(_) => match timeout(RESPONSE_TIMEOUT, self.cancel_if_blocking(&mut watcher, pid)).await {
+                    Ok(Ok(is_cancelled)) => may_be_cancelled |= is_cancelled,
+                    Ok(Err(fault)) => tracing::debug!(error = fault.summary(), "could not look for waiting sessions"),
+                    Err(_) => may_be_cancelled = true,
+                },
+            }
+        }
+    }
+
+    /// Cancels the statement of session `pid` if another session waits for it. `watcher` keeps the connection for that.
+    async fn cancel_if_blocking(&self, watcher: &mut Option<Self>, pid: i32) -> Result<bool, Fault> {
+        let session = match watcher.take() {
+            Some(session) => session,
+            None => Self::connect_to(&self.login, &self.endpoint).await?,
+        };
+        // On another server, the process id would be somebody else's.
+        let sql = format!(
+            "SELECT CASE WHEN extract(epoch FROM pg_postmaster_start_time()) = {} AND EXISTS (SELECT FROM pg_locks \
+             WHERE CASE WHEN NOT granted AND locktype = 'relation' THEN {pid} = ANY (pg_blocking_pids(pid)) END) \
+             THEN pg_cancel_backend({pid}) END AS cancelled",
+            quote_literal(&self.started)
+        );
+        let row = session.row("look for sessions that wait for a lock", &sql).await?;
+        *watcher = Some(session);
+        Ok(flag(&row, "cancelled"))
+    }
+
+    /// Returns all rows of the only cursor, and closes it. This is for a result of moderate size, which the server may
+    /// copy once more.
+    pub(crate) async fn fetch_all(&self, context: &str) -> Result<SimpleQueryStream, Fault> {
+        let rows = self.stream(context, &format!("FETCH ALL FROM waljet_0;{}", self.closing_sql())).await;
+        self.set_in_transaction(false);
+        rows
+    }
+
+    /// Closes all cursors, so that the server removes their files.
+    pub(crate) async fn close_cursors(&self, context: &str) -> Result<(), Fault> {
+        let sql = self.closing_sql();
+        self.set_in_transaction(false);
+        self.run_standalone(context, sql, RESPONSE_TIMEOUT).await.map(drop)
+    }
+
+    fn closing_sql(&self) -> &'static str {
+        if self.local().is_some_and(|local| local.in_transaction) { "CLOSE ALL; COMMIT" } else { "CLOSE ALL" }
+    }
+
+    fn set_in_transaction(&self, in_transaction: bool) {
+        if let Some(mut local) = self.local() {
+            local.in_transaction = in_transaction;
+        }
+    }
+}
+
+/// Returns a query that has a row if the table was rewritten or replaced after the transaction's snapshot.
+fn rewritten_query(table: &TableName) -> String {
+    // Queries on the catalog see the snapshot, but `to_regclass` and `pg_relation_filenode` see the present. A
+    // difference means that the name now belongs to another table, or that the table has a new file.
+    format!(
+        "WITH RECURSIVE tree(oid) \
+         AS (SELECT {then} UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid) \
+         SELECT true AS rewritten WHERE {then} IS DISTINCT FROM to_regclass({now})::oid \
+         OR EXISTS (SELECT FROM tree JOIN pg_class c USING (oid) WHERE relfilenode <> pg_relation_filenode(c.oid))",
+        then = table.oid(),
+        now = quote_literal(&table.quoted()),
+    )
+}
+
+/// Fetches the rows of one of the [`LongRead::cursors`].
+pub(crate) struct Cursor {
+    fetch: String,
+    rows: Option<Pin<Box<SimpleQueryStream>>>,
+    /// The number of rows that the last `FETCH` has returned so far.
+    fetched: usize,
+}
+
+impl Cursor {
+    pub(crate) fn new(index: usize) -> Self {
+        Self { fetch: format!("FETCH {FETCH_ROWS} FROM waljet_{index}"), rows: None, fetched: FETCH_ROWS }
+    }
+
+    /// Returns the next row, or `None` after the last.
+    ///
+    /// # Cancel safety
+    ///
+    /// A cancelled call loses no row: sending a request does not wait.
+    pub(crate) async fn next(
+        &mut self,
+        control: &ControlConnection,
+        context: &str,
+    ) -> Result<Option<SimpleQueryRow>, Fault> {
+        loop {
+            let Some(rows) = &mut self.rows else {
+                if self.fetched < FETCH_ROWS {
+                    return Ok(None);
+                }
+                (self.rows, self.fetched) = (Some(Box::pin(control.stream(context, &self.fetch).await?)), 0);
+                continue;
+            };
+            match rows.next().await.transpose().map_err(|error| control.failed(context, error))? {
+                Some(SimpleQueryMessage::Row(row)) => {
+                    self.fetched += 1;
+                    return Ok(Some(row));
+                }
+                Some(_) => {}
+                None => self.rows = None,
+            }
+        }
+    }
+}
