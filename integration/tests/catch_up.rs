@@ -35,7 +35,7 @@ const CAUGHT_UP: &str = "caught up; continuing";
 const IS_STREAMING: &str = "EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')";
 
 /// The server may still be sending to a relay that was killed, and then the slot is in use.
-const DROP_SLOT: &str = "DO $$ BEGIN
+pub(crate) const DROP_SLOT: &str = "DO $$ BEGIN
     FOR n IN 1..600 LOOP
         EXIT WHEN NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = 'waljet' AND active);
         PERFORM pg_sleep(0.05);

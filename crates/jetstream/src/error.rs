@@ -5,6 +5,7 @@
 
 use waljet_fault::hint::command;
 use waljet_fault::{Code, Fault, Hint, Remedy, hint, shell_word};
+pub(crate) use waljet_pipeline::error::MESSAGE_TOO_LARGE;
 pub use waljet_pipeline::error::{MODE_CHANGE, STREAM_WENT_BACK};
 
 /// The server could not be reached.
@@ -74,8 +75,6 @@ pub const ACK_TIMEOUT: Code = Code::retry("publish-ack-timeout");
 pub(crate) const ACK_ORDER: Code = Code::retry("publish-ack-order");
 /// An acknowledgement came from another stream.
 pub const ACK_STREAM: Code = Code::rejection("publish-ack-stream");
-/// The message exceeds a size limit.
-pub(crate) const MESSAGE_TOO_LARGE: Code = Code::dead_letter("message-too-large");
 /// The headers exceed a size limit.
 pub(crate) const HEADERS_TOO_LARGE: Code = Code::dead_letter("headers-too-large");
 /// The subject exceeds a size limit.
@@ -305,7 +304,8 @@ pub const CODES: &[(Code, &str)] = &[
         "NATS cannot store an event, because its headers and payload together exceed a size limit: `max_payload` of \
          the server, the account or the user, the stream's `max_msg_size`, or 32 MiB in file storage. Write smaller \
          events, or raise the limit and publish the event with `waljet dead-letters retry`. With `dead_letter.order = \
-         \"halt\"`, waljet retries the event every 30 s.",
+         \"halt\"`, waljet retries the event every 30 s. The relay does not load a value of more than 32 MiB, so \
+         the dead letter has a placeholder instead. Replace that with `waljet dead-letters edit --payload FILE`.",
     ),
     (
         HEADERS_TOO_LARGE,

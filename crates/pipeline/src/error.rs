@@ -18,6 +18,8 @@ pub const PROTOCOL: Code = Code::retry("broken-protocol");
 pub const MODE_CHANGE: Code = Code::retry("publish-mode-change");
 /// A column of a row cannot be read.
 pub(crate) const ROW_UNREADABLE: Code = Code::dead_letter("row-unreadable");
+/// The message exceeds a size limit. The sink detects most of these, so its crate describes the code.
+pub const MESSAGE_TOO_LARGE: Code = Code::dead_letter("message-too-large");
 /// A transaction updated a row whose event had already left.
 pub(crate) const ROW_UPDATED_LATE: Code = Code::dead_letter("row-updated-late");
 /// A logical message with the prefix of events is not an event.

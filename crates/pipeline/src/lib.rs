@@ -104,7 +104,7 @@ pub use message::route::{
     InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, check_subject_filter, matches_pattern,
 };
 pub use message::time_zone::{ColumnZone, TimeZone};
-pub use message::{binary, cloud_event, foreign_json, row_headers};
+pub use message::{binary, cloud_event, foreign_json, omitted, row_headers};
 pub use metrics::{KnownGauge, LabelOptions, Metrics};
 pub use observer::{DeliveryReport, Observer};
 pub use options::{DEFAULT_DRAIN_TIMEOUT, PipelineOptions};

@@ -11,6 +11,7 @@ pub mod foreign_json;
 pub(crate) mod header_lines;
 mod json;
 pub(crate) mod logical_message;
+pub mod omitted;
 pub(crate) mod options;
 pub(crate) mod outbound;
 pub(crate) mod outbox;

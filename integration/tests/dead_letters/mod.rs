@@ -1,6 +1,7 @@
 //! Events that can never be published as they are: what happens to them and to later events, and what an operator can do.
 
 mod history;
+mod large;
 mod odd_text;
 mod poison;
 mod takeover;

@@ -78,7 +78,7 @@ const KINDS: [Kind; 12] = [
     Kind {
         column: "payload",
         value: "convert_to(repeat('x', 300000000), 'UTF8')",
-        reason: "payload-invalid",
+        reason: "message-too-large",
         fix: &["--payload", "-"],
     },
 ];

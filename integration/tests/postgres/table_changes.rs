@@ -177,7 +177,10 @@ mod long {
         wait_for("the long one to be set aside", LIMIT * 3, async || {
             let letters = waljet_integration::run_cli(&rig, &["dead-letters", "list", "--json"]).await?;
             let letters: serde_json::Value = serde_json::from_str(&letters.out)?;
-            ensure!(letters[0]["payload_bytes"] == 600_000_000 && letters[0]["aggregate_id"] == "1", "{letters}");
+            ensure!(
+                letters[0].to_string().contains("600000000 bytes") && letters[0]["aggregate_id"] == "1",
+                "{letters}"
+            );
             Ok::<_, anyhow::Error>(true)
         })
         .await

@@ -14,7 +14,7 @@ use crate::message::cloud_event::Attributes;
 use crate::message::header_lines::{Stamp, Values, line};
 use crate::message::outbox::{Context, EventOrigin, TemplateInput, TemplateValues};
 use crate::message::row_headers::RowHeader;
-use crate::message::{cloud_event, json, row_headers};
+use crate::message::{cloud_event, json, omitted, row_headers};
 use crate::{
     CloudEventMode, DeadLetter, EventError, FromColumn, HeaderOptions, Headers, OutboundMessage, OutboxEvent,
     OutboxOptions, PackedRow, RawEvent, Route,
@@ -162,6 +162,9 @@ impl Composer {
         // `text` now holds the subject. The header lines follow it.
         let subject_len = text.len();
         let column = &origin.columns.payload;
+        if let Some(size) = event.payload.and_then(omitted::size) {
+            return Err(EventError::TooLarge(column.clone(), size));
+        }
         if origin.json_only && event.payload.is_some_and(|payload| !json::is_valid(payload)) {
             return Err(EventError::NotJson(column.clone(), "outbox.payload_format is \"json\""));
         }

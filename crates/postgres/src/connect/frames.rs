@@ -70,12 +70,21 @@ impl Frames {
             Ok(Some(header)) => usize::try_from(header.len()).unwrap_or(0) + 1,
             _ => 0,
         };
-        let missing = wanted.min(self.max_message_size).saturating_sub(self.bytes.len());
+        self.fill_for(wanted.min(self.max_message_size).saturating_sub(self.bytes.len()), stream).await
+    }
+
+    /// Like [`fill`](Self::fill), with space for at least `missing` more bytes, whatever the buffer begins with.
+    pub(crate) async fn fill_for<R: AsyncRead + Unpin>(&mut self, missing: usize, stream: &mut R) -> io::Result<usize> {
         // Fill the rest of the current block first, unless the message would not fit.
         if self.bytes.capacity() - self.bytes.len() < missing.max(READ_BLOCK / 16) {
             self.bytes.reserve(missing.max(READ_BLOCK));
         }
         stream.read_buf(&mut self.bytes).await
+    }
+
+    /// Returns the received bytes, for a caller that takes a message in pieces.
+    pub(crate) fn unread(&mut self) -> &mut BytesMut {
+        &mut self.bytes
     }
 
     /// Takes the next message, if all of it was received.

@@ -271,11 +271,11 @@ impl RowLookup {
         for (number, table) in self.tables.iter().enumerate() {
             arrays.push(self.array((number, table), entries));
             names.push(format!("id{number}"));
-            columns.extend(table.column_names().map(|name| match &table.payload {
-                Some((payload, empty)) if !self.reads_payloads && *payload == name => {
-                    format!("CASE WHEN t{number}.{name} IS NOT NULL THEN {} END", quote_literal(empty))
+            columns.extend(table.layout.columns.iter().map(|column| match &table.payload {
+                Some((payload, empty)) if !self.reads_payloads && *payload == quote_ident(&column.name) => {
+                    format!("CASE WHEN t{number}.{payload} IS NOT NULL THEN {} END", quote_literal(empty))
                 }
-                _ => format!("t{number}.{name}"),
+                _ => layout::select(&format!("t{number}."), column),
             }));
             joins.push(table.join(&format!("t{number}"), &format!("wanted.id{number}"), entries));
         }

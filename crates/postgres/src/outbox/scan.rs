@@ -154,7 +154,7 @@ impl TableScan {
             control.set(SETTINGS).await?;
             let (files, pages) = read_files(&control, table).await?;
             columns.retain(|column| is_mapped(names, &column.name));
-            let list: String = columns.iter().map(|column| quote_ident(&column.name) + ", ").collect();
+            let list: String = columns.iter().map(|column| layout::select("", column) + ", ").collect();
             let select = format!(
                 "SELECT {list}{sequence}, date_part('epoch', {created_at}), {selected} FROM {} WHERE {read}",
                 table.quoted()

@@ -12,6 +12,7 @@ mod child_table_tracker;
 mod decode;
 mod final_rows;
 mod in_progress;
+mod large_rows;
 mod pacing;
 pub(crate) mod publication_watch;
 mod reader;

@@ -46,7 +46,8 @@ impl SinkState {
         let Some(refusal) = &mut entry.refusal else { return };
         // The hint for an invalid row names dead-letter commands, which are useless if no dead letters are kept, so
         // replace it. The hint for a rejection by NATS names the limit to raise, and stays.
-        let is_invalid_row = error::CODES.iter().any(|(code, _)| *code == refusal.fault.code);
+        let is_invalid_row =
+            entry.message.is_none() || error::CODES.iter().any(|(code, _)| *code == refusal.fault.code);
         let lacks_dead_letter_store = refusal.fault.action == Action::DeadLetter && !stores_dead_letters;
         if lacks_dead_letter_store && (is_invalid_row || refusal.fault.advice.is_none()) {
             refusal.fault.set_advice(Some(WITHOUT_DEAD_LETTERS.into()));

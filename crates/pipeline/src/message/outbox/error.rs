@@ -24,6 +24,9 @@ pub enum EventError {
          were never committed"
     )]
     UpdatedLate,
+    /// The source has not loaded a value.
+    #[error("column {0:?} has {1} bytes, more than a message can have; the dead letter has a placeholder instead")]
+    TooLarge(String, u64),
     /// The value came in binary form, and this type is not supported.
     #[error("column {0:?} came in binary form, which is not supported for its type")]
     Binary(String),
@@ -84,6 +87,7 @@ impl EventError {
             | Self::NotHex(_)
             | Self::NotInDeadLetter(_)
             | Self::Context => error::ROW_UNREADABLE,
+            Self::TooLarge(..) => error::MESSAGE_TOO_LARGE,
             Self::UpdatedLate => error::ROW_UPDATED_LATE,
             Self::Message(_) => error::MESSAGE_UNREADABLE,
             Self::Empty(_) => error::COLUMN_EMPTY,
@@ -115,6 +119,10 @@ impl EventError {
             Self::NotInDeadLetter(column) => hint!(
                 "set both with {}, where TYPE is text, number, boolean, json, timestamp, bytea or null",
                 command(format!("dead-letters edit NUMBER --set column.{column}=VALUE --set column.{column}::type=TYPE"))
+            ),
+            Self::TooLarge(..) => hint!(
+                "only the outbox row has the whole value; discard this dead letter, or retry it with a smaller payload: {}",
+                command("dead-letters edit NUMBER --payload FILE --reason TEXT")
             ),
             Self::UpdatedLate => hint!(
                 "if the update has changed the event, publish the committed row with {}; then discard this dead letter, \

@@ -24,6 +24,7 @@ use super::template_values::{TemplateColumn, TemplateValues};
 use super::{EventError, EventOrigin, PackedRow, RawEvent};
 use crate::message::binary::{self, decode_hex};
 use crate::message::column_template::ColumnType;
+use crate::message::omitted;
 use crate::message::options::constant;
 use crate::{Columns, TableLayout, TimeZone};
 
@@ -314,6 +315,7 @@ impl Mapping {
         if let FieldSource::Column(index, BYTEA) = self.payload
             && matches!(row.get(index), Some(ColumnValue::Text(_)))
             && let Some(text) = &event.payload
+            && !text.starts_with(omitted::PREFIX.as_bytes())
         {
             match decode_hex(text) {
                 Some(bytes) => event.payload = Some(bytes.into()),
@@ -349,7 +351,9 @@ impl Mapping {
         match source {
             FieldSource::Constant(value) => Some(Cow::Borrowed(value.as_bytes())),
             FieldSource::Column(index, type_oid) => match row.get(*index) {
-                Some(ColumnValue::Text(bytes)) if *type_oid != BPCHAR => Some(Cow::Borrowed(bytes)),
+                Some(ColumnValue::Text(bytes)) if *type_oid != BPCHAR && omitted::size(bytes).is_none() => {
+                    Some(Cow::Borrowed(bytes))
+                }
                 Some(ColumnValue::Null) => None,
                 found => self.converted(found, *type_oid, name, first_error),
             },
@@ -384,6 +388,10 @@ impl Mapping {
             first_error.get_or_insert(error);
             None
         });
+        // An omitted payload is reported later, because a rule may drop its event.
+        if let Some(size) = value.as_deref().and_then(omitted::size).filter(|_| name != self.names.payload) {
+            first_error.get_or_insert_with(|| EventError::TooLarge(name.to_owned(), size));
+        }
         if type_oid == BPCHAR && name != self.names.payload { value.map(unpadded) } else { value }
     }
 }

@@ -158,13 +158,12 @@ impl OpenTable {
                 newest = xids.end(),
             ),
         };
-        let names = || self.layout.columns.iter().map(|column| &column.name);
-        let list: Vec<String> = names().map(|name| quote_ident(name)).collect();
+        let mut names = self.layout.columns.iter().map(|column| &column.name);
+        let list: Vec<String> = self.layout.columns.iter().map(|column| layout::select("", column)).collect();
         // The id breaks ties, because sequence values can repeat if a producer sets them. `+ 0` keeps the planner from
         // sorting by a scan of an index on the sequence column, which could read the whole table.
-        let id = names()
-            .find(|name| **name == self.table.columns.id)
-            .map_or_else(|| "ctid".to_owned(), |id| quote_ident(id));
+        let id =
+            names.find(|name| **name == self.table.columns.id).map_or_else(|| "ctid".to_owned(), |id| quote_ident(id));
         format!(
             "SELECT {} FROM {} WHERE {condition} ORDER BY {sequence} + 0, {id} OFFSET {} LIMIT {}",
             list.join(", "),

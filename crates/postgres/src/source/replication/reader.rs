@@ -32,6 +32,7 @@ use crate::connect::server_error::ServerError;
 use crate::error;
 use crate::error::{CONNECTION_LOST, PUBLICATION_MISSING, SILENT, UNAVAILABLE};
 use crate::source::replication::batch::{Budget, FRAME_OVERHEAD, FrameBatch, Received};
+use crate::source::replication::large_rows::StreamFrames;
 use crate::source::replication::pacing::{Read, ReadPacing};
 use crate::source::replication::publication_watch::VerificationStatus;
 use crate::source::replication::receive_buffer::ReceiveBuffer;
@@ -79,7 +80,7 @@ pub(crate) struct CloseRequest {
 /// Reads the replication stream from the socket, and sends status updates.
 pub(crate) struct SocketReader<S> {
     stream: S,
-    frames: Frames,
+    frames: StreamFrames,
     options: ReaderOptions,
     budget: Arc<Budget>,
     batches: mpsc::Sender<Result<FrameBatch, Fault>>,
@@ -145,7 +146,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
         let pacing = ReadPacing::new(now, &stream);
         Self {
             stream,
-            frames,
+            frames: StreamFrames::new(frames),
             budget: channels.budget,
             batches: channels.batches,
             flushed: channels.flushed,

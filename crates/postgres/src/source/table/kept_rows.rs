@@ -125,7 +125,7 @@ impl<'a> Selection<'a> {
 
 impl TableQuery {
     fn new(layout: TableLayout, from: &str, order: &str, latest: &str) -> Self {
-        let names: Vec<String> = layout.columns.iter().map(|column| quote_ident(&column.name)).collect();
+        let names: Vec<String> = layout.columns.iter().map(|column| layout::select("", column)).collect();
         let select = format!("SELECT {} {from} ORDER BY {order}", names.join(", "));
         Self { layout, select, summary: format!("SELECT count(*) AS rows, {latest} AS latest {from}") }
     }
