@@ -108,7 +108,7 @@ impl StreamOfJournal {
     }
 
     fn owns(&self, info: &StreamInfo) -> bool {
-        self.is_built_in || self.options.notes && info.note().is_some()
+        self.is_built_in || self.options.notes && info.is_own()
     }
 
     /// After a refill, restores the lost stream's [settings](StreamState::settings) that would have blocked the refill,

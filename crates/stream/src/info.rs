@@ -22,6 +22,13 @@ pub struct StreamInfo {
 }
 
 impl StreamInfo {
+    /// Returns whether a note shows that waljet has created the stream.
+    #[must_use]
+    pub fn is_own(&self) -> bool {
+        self.note().is_some()
+            || crate::note::find(crate::note::CREATOR, &self.config.metadata, &self.config.description).is_some()
+    }
+
     /// Returns the note in the stream's settings that says that a relay can refill the stream: after a data loss, it
     /// republishes the lost events at their original sequences.
     #[must_use]

@@ -55,6 +55,7 @@ pub use cursor::{ConnectionLost, Cursor};
 pub use event::{Event, EventKey, StoredHead, WrittenRow};
 pub use journaled::{JournalEnd, Journaled};
 pub use message::{DeliveryMetadata, Message, StreamPosition};
+pub use note::note_creator;
 pub use packed::PackedHeaders;
 pub use refill::RefillNote;
 pub use refused::{BROKER, Refused, Silence};

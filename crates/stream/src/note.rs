@@ -3,6 +3,14 @@
 
 use serde_json::{Value, json};
 
+/// The note on a stream that waljet has created, but that has no refill note to show it.
+pub(crate) const CREATOR: &str = "waljet.creator";
+
+/// Writes the note that waljet has created a stream into its settings, or removes it.
+pub fn note_creator(is_noted: bool, settings: &mut Value, has_metadata: bool) {
+    set(CREATOR, is_noted.then(|| "waljet".to_owned()), settings, has_metadata);
+}
+
 /// Returns the text of a note, from either place.
 pub(crate) fn find<'a>(name: &str, metadata: &'a Value, description: &'a str) -> Option<&'a str> {
     let in_description = || description.split_once(&format!("[{name}: "))?.1.split_once(']').map(|(text, _)| text);

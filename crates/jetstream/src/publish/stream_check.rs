@@ -51,7 +51,7 @@ impl JetStreamSink {
         if generation.mode == PublisherMode::Serial {
             (generation.max_in_flight, opened.max_in_flight) = (self.publisher.window, self.publisher.window);
         }
-        self.is_declared = info.note().is_none();
+        self.is_declared = !info.is_own();
         // If the server writes delete markers, they take sequences between the relay's messages. Fencing (the expected
         // last sequence in each batch) would then fail, so turn it off. A republished message would carry the header into
         // another stream, which would reject it.

@@ -80,7 +80,7 @@ pub fn check<'a>(
                 checks.push(permission::check(&server.version, nats, filter).await);
             }
         }
-        if info.note().is_none() {
+        if !info.is_own() {
             checks.iter_mut().for_each(point_to_declaration);
         }
         checks
@@ -135,7 +135,7 @@ pub fn stream_conflicts<'a>(
         let mut checks = subjects(&info, options, nats.inbox_prefix.as_deref());
         checks.push(publisher_mode::check(&api.server().version, &info, options, publisher));
         checks.extend(settings(&info, options));
-        if info.note().is_none() {
+        if !info.is_own() {
             checks.iter_mut().for_each(point_to_declaration);
         }
         let conflict = |check: Check| match check.finding {

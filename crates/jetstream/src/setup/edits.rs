@@ -6,7 +6,7 @@
 //! the planned value since, the configuration is the more recent decision, and it wins.
 
 use serde_json::{Map, Value, json};
-use waljet_stream::{Copies, RefillNote, note_copies};
+use waljet_stream::{Copies, RefillNote, note_copies, note_creator};
 
 use crate::subject::covers;
 
@@ -27,10 +27,11 @@ pub(crate) fn is_declared(edits: &Map<String, Value>) -> bool {
 
 /// Returns the edits: the settings of a stream that differ from the planned ones.
 pub(crate) fn of(mut actual: Value, planned: &Value) -> Map<String, Value> {
-    // waljet keeps two notes in the settings: that a refill is possible, and where replays have stored their copies.
-    // Remove them and the server's own metadata first, so that they do not count as edits.
+    // waljet keeps notes in the settings: who created the stream, that a refill is possible, and where replays have
+    // stored their copies. Remove them and the server's own metadata first, so that they do not count as edits.
     RefillNote::set(None, &mut actual, true);
     note_copies(&Copies::new(), &mut actual, true);
+    note_creator(false, &mut actual, true);
     if let Some(metadata) = actual.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.retain(|name, _| !name.starts_with("_nats."));
     }

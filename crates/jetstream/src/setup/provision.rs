@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint, shell_word};
-use waljet_stream::{Copies, RefillNote, note_copies};
+use waljet_stream::{Copies, RefillNote, note_copies, note_creator};
 
 use super::edits;
 use crate::connect::api::JetStreamApi;
@@ -160,9 +160,10 @@ pub fn init<'a>(
             None => create(&api, options, inherited).await.map(|(outcome, text)| (outcome, text.map(Hint::from)))?,
             Some(info) => {
                 let is_wanted = options.notes && inherited.is_some() && info.allows_journal();
-                let is_obsolete = info.note().is_some() && !is_wanted;
+                let is_obsolete = if options.notes { info.note().is_some() && !is_wanted } else { info.is_own() };
                 // A failed removal is worth a warning only if the configuration forbids notes.
-                let warning = if is_obsolete { remove_note(&api, name).await.filter(|_| !options.notes) } else { None };
+                let warning =
+                    if is_obsolete { remove_note(&api, name, options).await.filter(|_| !options.notes) } else { None };
                 (InitOutcome::Existed, warning)
             }
         };
@@ -170,11 +171,13 @@ pub fn init<'a>(
     })
 }
 
-/// Removes the refill note from an existing stream. Returns a warning if that fails.
-async fn remove_note(api: &JetStreamApi, name: &str) -> Option<Hint> {
+/// Removes the refill note from an existing stream, which stays waljet's if notes are allowed. Returns a warning if
+/// that fails.
+async fn remove_note(api: &JetStreamApi, name: &str, options: &StreamOptions) -> Option<Hint> {
     let remove = |settings: &mut Value| {
         RefillNote::set(None, settings, api.has_metadata());
         note_copies(&Copies::new(), settings, api.has_metadata());
+        note_creator(options.notes, settings, api.has_metadata());
     };
     let fault = api.edit(name, remove).await.err()?.fault("remove the note waljet.journal from the stream", name);
     Some(hint!("{}; as a user of NATS that may update the stream, run: {}", fault.summary(), Init))
@@ -195,6 +198,8 @@ async fn create(
         if let Some(InheritedSettings { note, copies, .. }) = inherited.filter(|_| options.notes && !is_declared) {
             RefillNote::set(Some(note), &mut settings, api.has_metadata());
             note_copies(copies, &mut settings, api.has_metadata());
+        } else if options.notes && !is_declared {
+            note_creator(true, &mut settings, api.has_metadata());
         }
         create_replicated(api, name, &settings, options.replicas.is_none() && !is_declared).await
     };
@@ -239,7 +244,9 @@ pub(crate) async fn create_replicated(
         let mut replicated = settings.clone();
         replicated["num_replicas"] = 3.into();
         match retry_placement(PLACEMENT_TIMEOUT, || api.create_stream(name, &replicated)).await {
-            Err(ApiError::Broker { err_code, .. }) if err_code != JETSTREAM_IS_BUSY => {}
+            // A server that is offline comes back, while the stream would keep its single replica.
+            Err(ApiError::Broker { err_code, description })
+                if err_code != JETSTREAM_IS_BUSY && !is_peer_offline(err_code, &description) => {}
             result => return result,
         }
     }
@@ -284,10 +291,11 @@ async fn refused(api: &JetStreamApi, options: &StreamOptions, err_code: u64, des
             );
             (error::STREAM_OVERLAP, error::overlap_hint(&others).into())
         }
-        _ if is_peer_offline(err_code, description) => (
-            error::STREAM_CREATE,
-            "a server of the NATS cluster is offline; start it, and run this command again".into(),
-        ),
+        _ if is_peer_offline(err_code, description) => {
+            let hint = "a server of the NATS cluster is offline; start it, and run this command again, or set \
+                        nats.replicas to the number of servers that remain";
+            return Fault::acting(error::STREAM_CREATE, Action::Retry, message).hint(hint);
+        }
         NO_SUITABLE_PEERS | 10074 => {
             let replicas = options.replicas.unwrap_or(1);
             (

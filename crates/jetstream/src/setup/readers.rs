@@ -40,7 +40,7 @@ pub fn check_for_readers<'a>(
                 hint.into(),
             ));
         }
-        if info.note().is_none() {
+        if !info.is_own() {
             checks.iter_mut().for_each(crate::declared::point_to_declaration);
         }
         Ok(checks)
