@@ -1,7 +1,7 @@
 //! A database whose tables all go to a subscriber.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, newest, rig, settings, sql_on, stored, until_true};
+use waljet_integration::{LIMIT, fails, make_standby, nap, newest, rig, settings, sql_on, stored, until_true};
 use waljet_testbed::{Pair, Rig, connect, wait_for};
 
 use super::rejected::{objects, script};
@@ -51,6 +51,28 @@ async fn debezium_and_a_publication_without_a_reader_are_no_reason_to_stop() -> 
         }
         rig.init().await.context(publication)?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_on_a_standby_is_a_reason_to_stop_also_beside_debezium() -> Result<()> {
+    let rig = newest().await?;
+    let other = newest().await?;
+    sql_on(&rig, "CREATE PUBLICATION warehouse FOR ALL TABLES").await?;
+    make_standby(&rig, &other.postgres).await?;
+    create_slot(&rig, "debezium").await?;
+    // A slot on a standby waits for the primary's next list of running transactions.
+    let snapshots = async {
+        while sql_on(&rig, "SELECT pg_log_standby_snapshot()").await.is_ok() {
+            nap(100).await;
+        }
+    };
+    tokio::select! {
+        created = create_slot(&other, "reports") => created?,
+        () = snapshots => anyhow::bail!("the primary has failed"),
+    }
+    until_true(&rig, "SELECT catalog_xmin IS NOT NULL FROM pg_replication_slots WHERE slot_name = 'standby'").await?;
+    fails(&rig, &["init"], 1, "postgres-subscriber").await?.says(&["a slot on a standby"]);
     Ok(())
 }
 

@@ -82,8 +82,11 @@ fn includes(control: &ControlConnection, schema: &str) -> String {
 /// Describes a publication that meets the condition, and how a subscriber may read it.
 ///
 /// A slot does not record its publications or its reader, so each `pgoutput` slot counts unless something shows that it
-/// is Debezium's or a relay's, or that it reads other publications. Since PostgreSQL 16, the slot can also be on a
-/// standby, where it is not visible.
+/// is Debezium's or a relay's, or that it is invalidated. A connected reader counts only if it names the publication as
+/// a subscriber does, in double quotes.
+///
+/// Since PostgreSQL 16, the slot can also be on a standby, where it is not visible. The standby's feedback then gives
+/// its physical slot a `catalog_xmin`. Without that sign, a standby counts only if no slot here explains the publication.
 async fn find(control: &ControlConnection, condition: &str, own_slot: Option<&str>) -> Result<Option<String>, Fault> {
     let sql = format!(
         "WITH slots AS (SELECT * FROM pg_replication_slots \
@@ -91,10 +94,14 @@ async fn find(control: &ControlConnection, condition: &str, own_slot: Option<&st
          SELECT pubname, slot_name FROM pg_publication p, LATERAL ( \
            SELECT slot_name FROM slots LEFT JOIN pg_stat_activity a ON a.pid = active_pid \
            WHERE slot_name NOT IN ('waljet', {own}) AND slot_name !~ 'debezium|^dbz' \
+             AND wal_status IS DISTINCT FROM 'lost' \
              AND coalesce(a.application_name, '') !~* '^(debezium|waljet)' \
-             AND NOT coalesce(a.query ~ '^START_REPLICATION.*[)]$' AND strpos(lower(a.query), lower(pubname)) = 0, false) \
-           UNION ALL SELECT NULL WHERE {decodes} AND NOT EXISTS (SELECT FROM slots) AND pubname <> 'waljet' \
-             AND EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical')) readers \
+             AND NOT coalesce(a.query ~ '^START_REPLICATION.*[)]$' AND strpos(a.query, '\"' || pubname || '\"') = 0 \
+               AND pubname !~ '[\"'']', false) \
+           UNION ALL SELECT NULL WHERE {decodes} AND pubname <> 'waljet' AND ( \
+             EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical' AND catalog_xmin IS NOT NULL) \
+             OR NOT EXISTS (SELECT FROM slots) AND (EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical') \
+               OR EXISTS (SELECT FROM pg_stat_replication r JOIN pg_stat_activity USING (pid) WHERE datid IS NULL)))) readers \
          WHERE pubname <> 'dbz_publication' AND {condition} ORDER BY 1, 2",
         own = quote_literal(own_slot.unwrap_or_default()),
         decodes = control.version >= 160_000,
