@@ -50,7 +50,7 @@ def start_side_by_side(team: Team) -> str:
     team.sql(shown("ADD COLUMN", "sql"))
     with (team.folder / "waljet.toml").open("a") as file:
         print("", shown("route.rules", "toml"), sep="\n", file=file)
-    init, run = shown("waljet init\n").splitlines()
+    init, run = shown("waljet init --skip-existing\n").splitlines()
     team.run(init)
     return run
 

@@ -1,7 +1,6 @@
 """The first `waljet serve` publishes what was committed since the migration, and no row of another installation."""
 
 import contextlib
-import json
 import re
 import subprocess
 import sys
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from rig.process import FLOWING_OR_STUCK, wait_for
+from rig.process import wait_for
 from rig.programs import CLIENTS
 from rig.serve import Installation, Instance, installed
 from rig.servers import Nats, program
@@ -44,19 +43,18 @@ def run_files(shop: Installation, *names: str) -> None:
         shop.sql((CLIENTS.parent / f"migrations/{name}.up.sql").read_text())
 
 
-def said_of_rows(shop: Installation, serve: Instance) -> dict[str, str]:
-    """Returns the problem or the remark that `waljet status` has about unsent rows."""
-    status, _ = json.JSONDecoder().raw_decode(shop.waljet("status", "--json", beside=serve, code=FLOWING_OR_STUCK))
-    lines = [("problem", f"{problem['what']}; {problem['hint']}") for problem in status["problems"]]
-    lines += [("remark", remark) for remark in status["remarks"]]
-    # On a busy machine, the command gives up the count.
-    if any("not counted in time" in line for _, line in lines):
-        return said_of_rows(shop, serve)
-    return {kind: line for kind, line in lines if "will not be published" in line}
+def wait_for_decision(shop: Installation, rows: int) -> Instance:
+    serve = shop.serve(WITH_WORKER)
+    serve.wait_until("to ask about the rows", lambda: f"has {rows} rows" in serve.log.read_text())
+    return serve
 
 
-def problem_of_rows(shop: Installation, serve: Instance) -> str:
-    return wait_for("the problem of unsent rows", lambda: said_of_rows(shop, serve).get("problem"))
+def decide(shop: Installation, serve: Instance, *flags: str) -> None:
+    """Answers with a command that the process has printed, and that has no NATS server."""
+    assert f"waljet init {' '.join(flags[:2])}" in serve.log.read_text()
+    assert not serve.leads()
+    shop.waljet("init", *flags)
+    serve.wait_until("to lead", serve.leads)
 
 
 def dump(shop: Installation, *options: str) -> str:
@@ -71,12 +69,6 @@ def use_new_database(shop: Installation, name: str) -> None:
     shop.variables["DATABASE_URL"] = shop.postgres.url()
     shop.sql(f"CREATE DATABASE {name} OWNER shop")
     shop.variables["DATABASE_URL"] = shop.postgres.url("shop", name)
-
-
-def run_repair(shop: Installation, text: str, rows: int, beside: Instance | None = None) -> None:
-    [command] = re.findall(rf"\b{rows} rows of public.outbox .* publish them: waljet ([a-z -]+)", text)
-    for expected in rows, 0:
-        assert shop.waljet(*command.split(), beside=beside).startswith(f"{expected} rows")
 
 
 def test_each_form_with_the_schema_leaves_the_same_dump_and_one_mark(shop: Installation) -> None:
@@ -122,9 +114,9 @@ def test_the_mark_in_a_dump_neither_collides_nor_counts(shop: Installation, tabl
     rows = dump(shop, "--inserts", *only_rows)
     shop.variables["DATABASE_URL"] = new or prepare()
     shop.sql(rows)
-    serve = lead(shop)
+    serve = wait_for_decision(shop, 20)
+    decide(shop, serve, "--skip-existing")
     assert serve.stored() == 0
-    assert problem_of_rows(shop, serve).startswith("20 rows")
 
 
 @pytest.mark.parametrize("shop", ["slot", "polling"], indirect=True)
@@ -143,37 +135,28 @@ def test_early_events_come_first(shop: Installation) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shop", "way_out"),
+    ("shop", "flags", "first"),
     [
-        ("slot", "publish"),
-        ("polling", "delete"),
-        pytest.param("slot", "delete", marks=pytest.mark.long),
-        pytest.param("polling", "publish", marks=pytest.mark.long),
+        ("slot", ["--backfill"], 1),
+        ("polling", ["--skip-existing"], 4),
+        pytest.param("slot", ["--skip-existing"], 4, marks=pytest.mark.long),
+        pytest.param("polling", ["--backfill", "--where", "seq > 1"], 2, marks=pytest.mark.long),
     ],
     indirect=["shop"],
 )
-def test_after_a_load_all_rows_wait_for_a_printed_way_out(shop: Installation, way_out: str) -> None:
+def test_after_a_load_it_waits_for_a_decision_while_its_worker_runs(
+    shop: Installation, flags: list[str], first: int
+) -> None:
     shop.sql(waljet.schema())
     shop.sql(LOAD, [1, 3])
     shop.sql("UPDATE outbox SET created_at = now() WHERE seq > 1")
-    serve = lead(shop)
+    serve = wait_for_decision(shop, 3)
+    shop.wait_for_rows("waljet.consumer_declaration", 1)
+    assert not shop.count("pg_replication_slots") and not shop.count("waljet.checkpoint")
+    decide(shop, serve, *flags)
     shop.place(10)
+    shop.sql("INSERT INTO placed SELECT 77, generate_series(%s::int, 3)", [first])
     shop.check_effects("billing")
-    said = problem_of_rows(shop, serve)
-    assert said in serve.log.read_text()
-
-    if way_out == "publish":
-        run_repair(shop, said, 3)
-        shop.sql("INSERT INTO placed SELECT 77, generate_series(1, 3)")
-    else:
-        shop.sql("UPDATE waljet.installation SET unsent_before = unsent_before - interval '7 days'")
-        assert list(said_of_rows(shop, serve)) == ["remark"]
-        shop.sql("UPDATE waljet.installation SET unsent_before = unsent_before + interval '7 days'")
-        shop.sql(re.findall("delete them: (.*?;)", said)[0])
-        assert shop.count("outbox") == 10
-    shop.place(10)
-    shop.check_effects("billing")
-    assert not said_of_rows(shop, serve)
     assert "exists   table public.outbox" in shop.waljet("init"), "it needs no NATS server"
 
 
@@ -191,9 +174,8 @@ def test_rows_that_a_condition_has_excluded_are_no_problem(shop: Installation) -
         if has_slot:
             shop.waljet("slot", "drop", "--yes")
         shop.place(10)
-        serve = lead(shop)
+        lead(shop)
         shop.check_effects("billing")
-        assert not said_of_rows(shop, serve)
 
 
 @pytest.mark.parametrize("shop", ["slot"], indirect=True)
@@ -202,6 +184,7 @@ def test_a_start_that_is_killed_while_it_waits_for_a_transaction_is_resumed(shop
     shop.sql(waljet.schema())
     if rows == "loaded":
         shop.sql(LOAD, [1, 3])
+        shop.waljet("init", "--skip-existing")
     else:
         shop.place(10)
     with psycopg.connect(shop.variables["DATABASE_URL"]) as older:
@@ -210,10 +193,9 @@ def test_a_start_that_is_killed_while_it_waits_for_a_transaction_is_resumed(shop
         shop.wait_for_rows("pg_replication_slots", 1)
         first.kill()
     shop.place(10)
-    serve = lead(shop)
+    lead(shop)
     shop.place(10)
     shop.check_effects("billing")
-    assert ("3 rows" in str(said_of_rows(shop, serve))) == (rows == "loaded")
 
 
 @pytest.mark.long
@@ -263,7 +245,7 @@ def test_each_way_to_create_the_outbox_counts_and_its_rows_are_cleaned_up(shop: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("past", ["an upgrade", "a template", "another reader", "a removed installation"])
-def test_rows_that_another_relay_may_have_published_stay_unpublished(shop: Installation, past: str) -> None:
+def test_rows_that_another_relay_may_have_published_wait_for_a_decision(shop: Installation, past: str) -> None:
     if past == "an upgrade":
         run_files(shop, "0001_outbox", "0007_consumer")
     shop.sql(waljet.schema())
@@ -278,9 +260,7 @@ def test_rows_that_another_relay_may_have_published_stay_unpublished(shop: Insta
         assert lead(shop).stop() == 0
         shop.sql("DROP SCHEMA waljet CASCADE; DELETE FROM effect")
         shop.sql(waljet.schema())
-    serve = lead(shop)
-    assert serve.stored() == 0
-    run_repair(shop, serve.log.read_text(), 10, beside=serve)
+    decide(shop, wait_for_decision(shop, 10), "--backfill")
     shop.check_effects("billing")
 
 

@@ -4,6 +4,7 @@ mod default_privileges;
 mod definitions;
 mod logins;
 mod schema;
+mod stream;
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{broker, fails, insert, newest, oldest, run_cli, sql_on};
@@ -80,16 +81,13 @@ async fn nothing_is_created_if_the_caller_may_not_grant() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_that_cannot_be_counted_get_a_warning() -> Result<()> {
+async fn rows_that_cannot_be_counted_need_an_answer_too() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
     sql_on(&rig, "SELECT pg_drop_replication_slot('waljet'); CREATE ROLE relay LOGIN REPLICATION").await?;
     insert(&rig, 1..=3).await?;
     log_in(&mut rig, "relay")?;
-    let output = Terminal::open(&rig)?.run("waljet init")?;
-    for part in ["warning: public.outbox may have rows", "permission denied", "waljet init --backfill"] {
-        ensure!(output.contains(part), "{part:?} is missing in\n{output}");
-    }
+    fails(&rig, &["init"], 2, "existing-rows").await?.says(&["may have rows"]).hints(&["--skip-existing"]);
     Ok(())
 }
 

@@ -4,6 +4,7 @@ mod beside_dev;
 mod built_in;
 mod child_tables;
 mod choice;
+mod existing_rows;
 mod existing_slot;
 mod hints;
 mod rejected;

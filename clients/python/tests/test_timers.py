@@ -143,7 +143,7 @@ def test_a_missing_privilege_or_function_names_the_command(postgres: Postgres, u
         superuser.execute("CREATE ROLE producer LOGIN")
     with psycopg.connect(url, autocommit=True) as owner:
         owner.execute("GRANT SELECT, INSERT ON outbox TO producer; REVOKE ALL ON SCHEMA waljet FROM PUBLIC")
-        asyncio.run(expect("waljet init --producer ROLE"))
+        asyncio.run(expect("waljet init --timers --producer ROLE"))
 
         owner.execute("GRANT USAGE ON SCHEMA waljet TO producer")
         owner.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON waljet.timer TO producer")

@@ -107,7 +107,7 @@ export function explainSetup(cause: unknown): never {
 }
 
 function setupHint(code: string | undefined): string | undefined {
-  if (code === SQLSTATE.noPrivilege) return "let the owner of schema waljet run: waljet init --producer ROLE";
+  if (code === SQLSTATE.noPrivilege) return "let the owner of schema waljet run: waljet init --timers --producer ROLE";
   if (code !== SQLSTATE.noSchema && code !== SQLSTATE.noFunction && code !== SQLSTATE.noColumn) return undefined;
   return "timers need waljet's current schema: run `waljet init`, or put the output of `waljet schema` into a migration";
 }

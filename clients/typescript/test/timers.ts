@@ -104,7 +104,7 @@ test("a role that may not use timers learns the command for that", async (t) => 
   t.after(close);
   await assert.rejects(
     transaction((tx) => publish(tx, "order.overdue", 1, null, { delay: 0 })),
-    /permission denied for schema waljet\nhint: .*waljet init --producer ROLE/,
+    /permission denied for schema waljet\nhint: .*waljet init --timers --producer ROLE/,
   );
 });
 

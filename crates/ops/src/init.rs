@@ -5,14 +5,15 @@
 //! its progress) takes that place. Grants and the tables of the other parts (timers, dispatcher, webhook deliverer)
 //! follow.
 //!
-//! A slot sends only the rows that are committed after its creation. Earlier rows are called "unsent", and only a
-//! backfill (`--backfill`, which reads the table directly) publishes them.
+//! A slot sends only the rows that are committed after its creation. `existing_rows` decides about the earlier
+//! ones. Only a backfill, which reads the table directly, publishes them.
 
 mod backfill;
 mod can_start;
 mod changes;
 mod condition;
 mod excluded_rows;
+mod existing_rows;
 pub mod first_start;
 mod outbox;
 mod parts;
@@ -29,23 +30,23 @@ use std::time::Duration;
 
 use waljet_config::Config;
 use waljet_config::error::CONFIG_CONFLICT;
-use waljet_fault::{Action, Fault, counted, hint, shell_option};
-use waljet_job::{Failure, Job, Reporter, halt};
+use waljet_fault::{Action, Fault, hint, shell_option};
+use waljet_job::{Exit, Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
 use waljet_postgres::error::{PUBLICATION_MISSING, TABLE_MISSING};
-use waljet_postgres::installation::{copied_at, is_complete, remove_mark};
+use waljet_postgres::installation::{is_complete, remove_mark};
 use waljet_postgres::provision::TableForm;
 use waljet_postgres::slot::{DEFAULT_CREATE_TIMEOUT, LONG_CREATE_TIMEOUT};
 use waljet_postgres::{
-    ExistingRows, Failover, Grant, ProvisionOptions, ProvisionTable, StepOutcome, StepResult, TableName, relay_grants,
-    standby,
+    Failover, Grant, ProvisionOptions, ProvisionTable, StepOutcome, StepResult, TableName, relay_grants, standby,
 };
 use waljet_relay::retention::cleans_up;
-use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, observe, takeover};
+use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, observe};
 
-pub use self::backfill::backfill;
+pub use self::backfill::{backfill, publish_existing};
 pub use self::can_start::has_invalidated_slot;
 pub use self::changes::{ChangesOnlyReporter, Warnings};
+pub use self::existing_rows::{Start, check_before_slot, record_for_serve};
 pub use self::outbox::{create_stream, is_stream_built_in};
 pub use self::parts::{Parts, consumer, consumer_sql, webhook_tables, webhooks, webhooks_sql};
 pub use self::roles::Roles;
@@ -53,7 +54,7 @@ pub use self::upgrade::{unless_outdated, upgrade, upgrade_own_database};
 use crate::proposed_columns::{self, Proposal};
 
 /// How the outbox is set up.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct InitRequest {
     /// A new table is partitioned by `created_at`.
     pub partitioned: bool,
@@ -63,8 +64,15 @@ pub struct InitRequest {
     pub backfill: bool,
     /// The backfill publishes only the rows that meet this SQL condition.
     pub condition: Option<String>,
-    /// Existing rows count as sent, so no hint suggests publishing them.
-    pub has_sent_rows: bool,
+    /// Existing rows are never published.
+    pub skip_existing: bool,
+    /// An open question about existing rows is no failure: everything except the slot is created, so that workers can
+    /// start, and [`init`] returns the question.
+    pub waits_for_decision: bool,
+    /// The slot is created later, because of the existing rows. [`init`] sets this by itself.
+    pub postpones_slot: bool,
+    /// The roles get the privileges for timers, even without `outbox.timers = true`.
+    pub timers: bool,
     /// A relay has run before. If its slot is lost, the relay creates a new one when it catches up from the table.
     pub keeps_position: bool,
     /// Do not create an index on a polled table, because a migration tool would try to drop it.
@@ -123,78 +131,55 @@ impl fmt::Display for InitStep<'_> {
 }
 
 /// Creates the tables, publication, slot and stream, and the objects for any other requested or configured parts. An
-/// existing installation needs its [`upgrade()`] first.
-pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
+/// existing installation needs its [`upgrade()`] first. If it returns [`Start::Publish`], [`publish_existing`] has to
+/// follow.
+pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, Start> {
     Box::pin(async move {
-        let SetupResult { is_new_slot, mut unsent } = Box::pin(check_and_create(config, request, reporter)).await?;
-        let (relay, roles) = (&config.relay, &request.roles);
+        let relay = &config.relay;
+        Box::pin(condition::check(relay, request.condition.as_deref())).await?;
+        let start = Box::pin(existing_rows::decide(relay, request)).await;
+        let postpones_slot = matches!(start, Ok(Start::Publish | Start::Undecided(_)));
+        let request = &InitRequest { postpones_slot, ..request.clone() };
+        let checked = Box::pin(check(config, request, start, reporter)).await.inspect_err(|_| {
+            reporter.remark("nothing was created; fix this first, then repeat the command:");
+        })?;
+        let (start, is_new_slot) = Box::pin(create(config, request, checked, reporter)).await?;
+        // A process that waits repeats all this, and would repeat the warnings.
+        if matches!(start, Start::Undecided(_)) {
+            return Ok(start);
+        }
+        warnings::warn_of_risks(relay, reporter).await;
         let options = &request.options_for_now(relay)?;
-        // If this database is a copy of another one, publishing its rows is the original's job, so do not suggest it.
-        if is_new_slot && !unsent.is_empty() && Box::pin(copied_at(&options.connect)).await?.is_some() {
-            unsent.clear();
-        }
-        if is_new_slot && request.has_sent_rows {
-            for ExistingRows { table, .. } in unsent.drain(..) {
-                reporter.warn(&hint!("the rows that {table} has now count as sent, and will not be published"));
-            }
-        }
-        // From here on, `None` means that the slot existed already.
-        let unsent = is_new_slot.then_some(unsent);
         let warnings = if relay.polls() {
-            warnings::of_polling(relay, options, request, unsent, reporter).await?
+            Box::pin(warnings::of_polling(relay, options, request, is_new_slot, reporter)).await?
         } else {
-            warnings::of_slot(relay, options, unsent).await?
+            warnings::of_slot(relay, options, is_new_slot).await?
         };
         warnings.iter().for_each(|warning| reporter.warn(warning));
-        if options.create_slot {
-            record_existing_rows(relay, is_new_slot, reporter).await;
-            if !is_new_slot
-                && !relay.polls()
-                && let Some(warning) = takeover::warn_of_unread_history(relay, takeover::Unsent::InSlot).await
-            {
-                reporter.warn(&warning);
-            }
+        if !request.backfill && !matches!(start, Start::Publish) {
+            request.advise_check(relay, reporter);
         }
-        if !request.backfill {
-            let other = roles.grant_to.as_ref().filter(|role| *role != options.connect.user());
-            let who = other.map(|role| format!(", as role {role:?}")).unwrap_or_default();
-            reporter.advise(&hint!("next{who}: {}", request.with.command("check")));
-        }
-        Ok(())
+        Ok(start)
     })
 }
 
-/// Records the rows that predate the slot. The relay works without this record, so a failure is only a warning.
-async fn record_existing_rows(relay: &RelayOptions, is_new_slot: bool, reporter: &dyn StepReporter) {
-    match takeover::record_existing(relay, is_new_slot).await {
-        Ok(0) => {}
-        Ok(rows) => reporter.step(InitStep::Created(&format!("record of {}", counted(rows, "earlier row")))),
-        Err(fault) => {
-            let again = || hint!("to try again before the first start: {}", hint::command("init"));
-            let why = fault.summary();
-            let advice = fault.advice.unwrap_or_else(again);
-            reporter
-                .warn(&hint!("the existing rows are not recorded, so a repair may publish them ({why}); {}", advice));
-        }
-    }
+/// The result of [`check`].
+struct Checked {
+    start: Start,
+    slot: slot::SlotCheckResult,
+    /// The gap of a stream whose last event is from another database.
+    foreign_events: Option<Fault>,
 }
 
-/// The result of [`check_and_create`].
-struct SetupResult {
-    is_new_slot: bool,
-    /// The tables with rows that a new slot does not send.
-    unsent: Vec<ExistingRows>,
-}
-
-/// Runs all checks, and then creates what is missing.
-async fn check_and_create(
+/// Runs all checks, and changes nothing. A fault of `start` comes last, because the others may explain it.
+async fn check(
     config: &Config,
     request: &InitRequest,
+    start: Result<Start, Failure>,
     reporter: &dyn StepReporter,
-) -> Result<SetupResult, Failure> {
+) -> Result<Checked, Failure> {
     let relay = &config.relay;
     let options = &request.options_for_now(relay)?;
-    Box::pin(condition::check(relay, request.condition.as_deref())).await?;
     let flags = request.superuser_flags(options.connect.user());
     for Proposal { table, section } in Box::pin(proposed_columns::of_unfit_tables(relay)).await {
         reporter.warn(&hint!(
@@ -202,48 +187,67 @@ async fn check_and_create(
              the table, and put it into waljet.toml:\n\n{section}"
         ));
     }
+    // A rejected flag is the mistake to report, rather than the lost slot that it was meant for.
+    let start = match start {
+        Err(failure) if failure.exit == Exit::Usage => return Err(failure),
+        start => start,
+    };
     let (slot_check, outbox_check) =
         tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, request, &flags)));
-    let check_result = match (slot_check, outbox_check) {
+    let slot = match (slot_check, outbox_check) {
         // The slot does not fit the configured publication or table. Report only that: the other checks have examined
         // the wrong object, so their faults would mislead.
-        (Err(fault), _) if [PUBLICATION_MISSING, TABLE_MISSING].contains(&fault.code) => Err(fault.into()),
+        (Err(fault), _) if [PUBLICATION_MISSING, TABLE_MISSING].contains(&fault.code) => return Err(fault.into()),
         // Gaps (events may be missing) do not block the setup of a relay that has run before: it handles them itself.
         (Ok(slot_check), Err(Failure { faults, .. }))
             if request.keeps_position && faults.iter().all(|fault| fault.action == Action::Gap) =>
         {
-            Ok((slot_check, Vec::new()))
+            slot_check
         }
         // Otherwise both checks must pass. If both fail, the faults of the outbox check are reported.
-        (slot_check, outbox_check) => outbox_check.and_then(|unsent| Ok((slot_check?, unsent))),
+        (slot_check, outbox_check) => outbox_check.and_then(|()| Ok(slot_check?))?,
     };
-    let check_result = match check_result {
-        Ok(checked) if request.is_command => {
-            Box::pin(can_start::check(relay, request, reporter)).await.map(|()| checked)
+    let foreign_events =
+        if request.is_command { Box::pin(can_start::check(relay, request, reporter)).await? } else { None };
+    Box::pin(subscribers::check(config, request)).await?;
+    match start? {
+        // No answer helps with another database's stream. The setup stops at that before it creates a slot.
+        Start::Undecided(question) if !request.waits_for_decision && foreign_events.is_none() => {
+            Err(Failure::usage([question]))
         }
-        other => other,
-    };
-    let check_result = match check_result {
-        Ok(checked) => Box::pin(subscribers::check(config, request)).await.map(|()| checked),
-        failed => failed,
-    };
-    let (slot_check, unsent) = check_result.inspect_err(|_: &Failure| {
-        reporter.remark("nothing was created; fix this first, then repeat the command:");
-    })?;
+        start => Ok(Checked { start, slot, foreign_events }),
+    }
+}
 
+/// Creates what is missing. Returns how the relay begins, and whether the slot is new.
+async fn create(
+    config: &Config,
+    request: &InitRequest,
+    Checked { mut start, slot, foreign_events }: Checked,
+    reporter: &dyn StepReporter,
+) -> Result<(Start, bool), Failure> {
+    let relay = &config.relay;
+    let options = &request.options_for_now(relay)?;
     if request.is_command {
         Box::pin(upgrade::finish(&options.connect, reporter)).await?;
     }
     let create = async {
-        let is_new_slot = outbox::create(relay, options, request, reporter).await?;
-        slot::finish(relay, &slot_check, reporter).await;
+        let is_new_slot =
+            Box::pin(outbox::create(relay, options, request, &mut start, foreign_events, reporter)).await?;
+        slot::finish(relay, &slot, reporter).await;
+        let start = Box::pin(existing_rows::finish(relay, start, is_new_slot, reporter)).await?;
+        // A migration marks a new outbox, so that its first relay publishes its rows. Once there is a slot, the mark no
+        // longer applies. A backfill removes the mark itself, when it has finished.
+        if !request.backfill && !matches!(start, Start::Publish | Start::Undecided(_)) {
+            remove_mark(&options.connect).await?;
+        }
         create_parts(config, request, reporter).await?;
         if !request.without_stream {
             note_message_limit(relay).await?;
         }
-        Ok(is_new_slot)
+        Ok((start, is_new_slot))
     };
-    let mut created: Result<bool, Failure> = create.await;
+    let mut created: Result<_, Failure> = create.await;
     if let Err(failure) = &mut created {
         reporter.remark(
             "stopped: the steps above are done; fix the error below, then repeat the command, which continues \
@@ -254,10 +258,7 @@ async fn check_and_create(
             warnings::warn_of_unread_slot(relay, reporter).await;
         }
     }
-    let is_new_slot = created?;
-
-    warnings::warn_of_risks(relay, reporter).await;
-    Ok(SetupResult { is_new_slot, unsent })
+    created
 }
 
 /// Returns whether [`init`] has nothing to do for a relay that has run before, except to create a built-in stream.
@@ -280,6 +281,7 @@ pub async fn is_relay_complete(relay: &RelayOptions) -> Result<bool, Fault> {
 pub fn beside_relay<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
         Box::pin(subscribers::check(config, request)).await?;
+        remove_mark(&config.relay.source.connect).await?;
         create_parts(config, request, reporter).await?;
         warnings::warn_of_risks(&config.relay, reporter).await;
         Ok(())
@@ -299,13 +301,8 @@ pub async fn note_message_limit(relay: &RelayOptions) -> Result<(), Fault> {
 /// Creates the objects for timers, and for the dispatcher and webhooks if they are wanted.
 async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn StepReporter) -> Result<(), Failure> {
     let (database, roles) = (&config.relay.source.connect, &request.roles);
-    // A migration marks a new outbox, so that the first `waljet serve` publishes its rows. After `init`, the mark no
-    // longer applies. A backfill removes the mark itself, when it has finished.
-    if !request.backfill {
-        remove_mark(database).await?;
-    }
     let checked = |result| if request.is_command { result } else { unless_outdated(result) };
-    checked(timers::create(&config.relay, roles, reporter).await.map_err(Failure::from))?;
+    checked(timers::create(&config.relay, request, reporter).await.map_err(Failure::from))?;
     if request.with.dispatch {
         checked(consumer(database, &roles.of_workers(), reporter).await)?;
     }
@@ -323,13 +320,13 @@ async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn Ste
 pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
     let relay = &config.relay;
     let mut text = format!("{}\n\n", waljet_postgres::subscribers::WARNING_SQL);
-    let options = request.options(relay)?;
+    let options = ProvisionOptions { only_if_empty: !request.skip_existing, ..request.options(relay)? };
     for statement in waljet_postgres::plan(&options) {
         text.push_str(&format!("-- {}\n{}\n\n", statement.what, statement.sql.trim_end()));
     }
     text.push_str(&timers::part_sql(relay));
     text.push_str(&request.roles.sql(relay, &options));
-    text.push_str(&timers::grants_sql(relay, &request.roles));
+    text.push_str(&timers::grants_sql(relay, request));
     let (name, settings) = (&relay.stream.stream, serde_json::json!(waljet_jetstream::plan(&relay.stream, None)));
     text.push_str(&format!(
         "-- stream {}, as a file for nats stream add {name} --config FILE:\n",
@@ -394,7 +391,15 @@ impl InitRequest {
 
     /// Like [`options`](Self::options), but leaves the slot out if a backfill or the relay creates it.
     fn options_for_now(&self, relay: &RelayOptions) -> Result<ProvisionOptions, Failure> {
-        Ok(ProvisionOptions { create_slot: !self.backfill && !self.keeps_position, ..self.options(relay)? })
+        let create_slot = !self.backfill && !self.postpones_slot && !self.keeps_position;
+        Ok(ProvisionOptions { create_slot, ..self.options(relay)? })
+    }
+
+    /// Names the command that follows a complete setup.
+    fn advise_check(&self, relay: &RelayOptions, reporter: &dyn Reporter) {
+        let other = self.roles.grant_to.as_ref().filter(|role| *role != relay.source.connect.user());
+        let who = other.map(|role| format!(", as role {role:?}")).unwrap_or_default();
+        reporter.advise(&hint!("next{who}: {}", self.with.command("check")));
     }
 
     /// Returns the flags with which a superuser can repeat this request for the role `caller`. If the request has no
@@ -410,6 +415,8 @@ impl InitRequest {
             self.failover.then(|| "--failover".to_owned()),
             self.backfill.then(|| "--backfill".to_owned()),
             self.condition.as_deref().map(|condition| shell_option("--where", condition)),
+            (self.skip_existing && self.is_command).then(|| "--skip-existing".to_owned()),
+            self.timers.then(|| "--timers".to_owned()),
             self.with.flag(),
             self.roles.grant_to.as_deref().or(grant_to).map(|role| shell_option("--grant-to", role)),
             self.roles.producer.as_deref().map(|role| shell_option("--producer", role)),

@@ -14,6 +14,7 @@ mod complete;
 mod contents;
 mod dropped_outbox;
 pub mod earlier_rows;
+pub mod existing_rows;
 mod first_start;
 mod leader;
 mod location;

@@ -19,7 +19,7 @@ pub mod publication;
 mod published_updates;
 pub mod risks;
 pub mod slot;
-mod slot_order;
+pub(crate) mod slot_order;
 pub mod standby;
 pub mod subscribers;
 pub(crate) mod timers;

@@ -1,13 +1,14 @@
 //! Takes over an existing outbox: decides which rows this relay must publish, and records all others as
 //! [earlier rows](EarlierRows), which are never published.
 //!
-//! `waljet init` does this. Without a backfill, the relay's own rows are those that the slot will send, or that polling
-//! will find. A backfill with a condition publishes the existing rows that match it, such as those that the service's
-//! old poller has not sent.
+//! `waljet init` does this. With an existing slot, the relay's own rows are those that the slot will send. Otherwise
+//! the operator chooses: none of the existing rows, or those that match a condition, such as the ones that the
+//! service's old poller has not sent.
 //!
 //! The record matters later, when a relay repairs a loss from the table (a catch-up). That publishes the rows that the
 //! stream lacks, and would otherwise include all rows from before waljet was installed.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -22,7 +23,7 @@ use waljet_postgres::installation::backfill;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, OwnRows, Recording, StreamBefore};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::time_zone::instant_sql;
-use waljet_postgres::{ReplaySource, SharedControlConnection, SqlSession, end_of_wal};
+use waljet_postgres::{ReplaySource, SharedControlConnection, SqlSession, TableName, end_of_wal};
 
 use crate::broker::NatsStreamView;
 use crate::{Call, CheckpointStore, RelayOptions, checkpoint};
@@ -75,6 +76,70 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
             recording.commit().await?;
         }
         Ok(rows)
+    })
+}
+
+/// Records the operator's decision before there is a slot: only the rows that meet the checked condition `published`
+/// are the relay's own. Returns the number of the other rows, or `None` if the role or the settings allow no record.
+pub fn record_decision<'a>(
+    config: &'a RelayOptions,
+    published: Option<&'a str>,
+    has_stream: bool,
+) -> Call<'a, Result<Option<u64>, Fault>> {
+    Box::pin(async move {
+        let (source, tables) = (&config.source, Vec::from_iter(config.tables()));
+        if !EarlierRows::can_be_recorded(source, &tables).await? {
+            return Ok(None);
+        }
+        let stream =
+            if has_stream { stream_before_relay(stream_state(config).await?) } else { StreamBefore::default() };
+        // The old poller's last transaction may still be marking rows as sent.
+        let awaited = Vec::from_iter(tables.iter().map(|(_, name)| *name).filter(|_| published.is_some()));
+        let (recording, mut rows) = (Recording::begin(source, &awaited).await?, 0);
+        for table in tables {
+            rows += recording.add(table, published.map_or(OwnRows::None, OwnRows::Matching), &stream).await?;
+        }
+        recording.commit().await.map(|()| Some(rows))
+    })
+}
+
+/// Returns a table with rows that are not recorded, and that neither the slot nor polling will find. That can be told
+/// only until a relay has run.
+pub fn find_uncovered_rows(config: &RelayOptions) -> Call<'_, Result<Option<TableName>, Fault>> {
+    Box::pin(async move {
+        let (source, tables) = (&config.source, Vec::from_iter(config.tables()));
+        let mut first = None;
+        if config.polls() {
+            let Some(Checkpoint { stream: None, gap: None, visible, .. }) = checkpoint::load_as_owner(config).await?
+            else {
+                return Ok(None);
+            };
+            first = visible;
+        }
+        // Read the rows first and the slot afterwards, so that the slot has every new row among them.
+        let earlier = EarlierRows::read(source, &tables).await?;
+        let mut open = Vec::new();
+        for (table, is_earlier) in tables.into_iter().zip(earlier.conditions) {
+            let ids = EarlierRows::other_ids(source, table, is_earlier.as_deref(), first.as_ref()).await?;
+            open.extend((!ids.is_empty()).then_some((table, ids)));
+        }
+        if open.is_empty() || config.polls() {
+            return Ok(open.first().map(|((_, name), _)| (*name).clone()));
+        }
+        let in_slot = ids_in_slot(config).await;
+        // A relay has moved the slot, or this is a replacement for its lost slot.
+        if matches!(checkpoint::load_as_owner(config).await, Ok(Some(_))) {
+            return Ok(None);
+        }
+        let in_slot = in_slot?;
+        for ((table, name), ids) in open {
+            let event_ids = config.outbox.event_ids(table);
+            let sent: HashSet<&str> = in_slot.iter().filter_map(|id| event_ids.row_id(id)).collect();
+            if ids.iter().any(|id| !sent.contains(id.as_str())) {
+                return Ok(Some(name.clone()));
+            }
+        }
+        Ok(None)
     })
 }
 

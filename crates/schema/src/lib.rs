@@ -36,7 +36,7 @@ pub use state::{SCHEMA_NEWER, SCHEMA_OLDER, State};
 /// schema is changed.
 pub const LOCK: i32 = 1_463_897_418;
 
-/// Marks `public.outbox` as new, unless it has had rows. The first `waljet serve` publishes its rows from then on.
+/// Marks `public.outbox` as new, unless it has had rows. The first `waljet init` or `waljet serve` publishes its rows from then on.
 pub const MARK_OUTBOX: &str = migration!("0049_outbox_mark.up.sql");
 
 /// Removes the mark of [`MARK_OUTBOX`] if it is stored as a comment.

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use waljet_config::ProcessCommand;
 use waljet_fault::{Action, Fault};
 use waljet_job::{Failure, Job, Shutdown, Trigger};
-use waljet_ops::error::MAY_BE_COPY;
+use waljet_ops::error::{EXISTING_ROWS, MAY_BE_COPY};
 use waljet_pipeline::error::NOT_DRAINED;
 use waljet_postgres::Steps;
 
@@ -194,9 +194,9 @@ impl<'a> Supervisor<'a> {
         let (probes, planned) = (&self.plan.probes, (self.plan.config, self.plan.at_failure));
         // Once the user's command runs, no fault ends the process.
         let should_retry = |fault: &Fault| {
-            // If the database may be a copy, start the command anyway. The operator's decision can take days, and the
-            // command may have work other than events.
-            if fault.code == MAY_BE_COPY {
+            // Start the command even if an operator has to decide about a possible copy, or about existing rows. That
+            // can take days, and the command may have work other than events.
+            if [MAY_BE_COPY, EXISTING_ROWS].contains(&fault.code) {
                 self.start_command();
             }
             fault.action == Action::Retry || self.has_started_command.get()

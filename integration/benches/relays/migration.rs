@@ -192,7 +192,7 @@ fn variables<'a>(slot: &'a str, nats_url: &'a str) -> [(&'static str, &'a str); 
 /// Starts a NATS server for one relay, and runs `waljet init`.
 async fn create_slot_and_stream(rig: &Rig, slot: &str) -> Result<Nats> {
     let nats = Nats::start(NatsOptions::new(&Pair::newest()?)).await?;
-    let init = rig.waljet_with(&variables(slot, &nats.url()), &["init"]).await?;
+    let init = rig.waljet_with(&variables(slot, &nats.url()), &["init", "--skip-existing"]).await?;
     ensure!(init.status.success(), "{}", String::from_utf8_lossy(&init.stderr));
     Ok(nats)
 }

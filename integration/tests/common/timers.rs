@@ -26,7 +26,7 @@ pub(crate) async fn init(rig: &Rig, flags: &str) -> Result<String> {
 /// Sets everything up for both roles, and connects as the service.
 pub(crate) async fn set_up(rig: &mut Rig, flags: &str) -> Result<Client> {
     create_roles(rig).await?;
-    init(rig, &format!("--grant-to relay --producer shop {flags}")).await?;
+    init(rig, &format!("--grant-to relay --producer shop --timers {flags}")).await?;
     connect(&url(rig, "shop")).await
 }
 

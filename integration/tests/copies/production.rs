@@ -13,7 +13,8 @@ use super::{dump, publish, until};
 use crate::webhooks::is_signed;
 
 const ROLES: &str = "CREATE ROLE waljet LOGIN REPLICATION; CREATE ROLE shop LOGIN";
-const INIT: [&str; 7] = ["init", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
+const INIT: [&str; 8] =
+    ["init", "--timers", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
 
 /// A dead letter of the relay, and two timers.
 const MORE: &str = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '7', E'cre\\nated');

@@ -19,6 +19,7 @@ use waljet_integration::{
 use waljet_testbed::{Rig, STREAM};
 
 const BACKFILL: [&str; 4] = ["init", "--backfill", "--where", "published_at IS NULL"];
+const SKIP: [&str; 2] = ["init", "--skip-existing"];
 
 /// The payload of each row is a number. The poller has sent those from 1000 on.
 const TABLE: &str = "CREATE TABLE outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), topic text NOT NULL, key text,

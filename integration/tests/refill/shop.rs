@@ -19,7 +19,8 @@ const EFFECTS: &str =
     "CREATE TABLE effect (n bigint GENERATED ALWAYS AS IDENTITY, reader text, aggregate int, version int);
     GRANT INSERT ON effect TO shop";
 
-const INIT: [&str; 7] = ["init", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
+const INIT: [&str; 8] =
+    ["init", "--timers", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
 
 pub(super) const RUN: [&str; 3] = ["run", "--with", "dispatch,deliver"];
 

@@ -33,7 +33,7 @@ impl Shop {
         rig.set_raw("dead_letter.redact", "[\"iban\"]")?;
         rig.allow_webhooks()?;
         restrict_nats(&mut rig, "_WORKERS").await?;
-        let init = ["init", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
+        let init = ["init", "--timers", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
         let init = run_cli_with(&rig, &[("WALJET_POSTGRES__URL", &rig.postgres.url())], &init).await?;
         ensure!(init.code == 0, "{}", init.err);
         rig.start_relay_with(&["run", "--with", "dispatch,deliver"])?;

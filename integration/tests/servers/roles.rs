@@ -39,8 +39,11 @@ const WITH_NATS: &[(&str, &[&str])] = &[
 ];
 
 /// The roles of `docs/reference/privileges.md` that get their privileges from `waljet init`, with its flags.
-const OF_PARTS: &[(&str, &str)] =
-    &[("relay", "--grant-to"), ("dispatcher", "--consumer --dispatcher"), ("deliverer", "--deliver --grant-to")];
+const OF_PARTS: &[(&str, &str)] = &[
+    ("relay", "--timers --grant-to"),
+    ("dispatcher", "--consumer --dispatcher"),
+    ("deliverer", "--deliver --grant-to"),
+];
 const OF_OTHERS: &[(&str, &str)] = &[("watcher", "--consumer --watcher"), ("producer", "--producer")];
 
 /// A running installation with two consumers, a target, a timer, a stored event and a dead letter.

@@ -55,27 +55,6 @@ async fn what_init_grants_is_enough_and_no_more() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn init_says_which_rows_will_not_be_published_and_how_they_are() -> Result<()> {
-    let rig = newest().await?;
-    ensure!(run_cli(&rig, &["init"]).await?.err == "next: waljet check\n");
-    let drop = run_cli(&rig, &["slot", "drop", "--yes"]).await?;
-    ensure!(drop.code == 0, "{}", drop.err);
-    insert(&rig, 1..=3).await?;
-    let init = run_cli(&rig, &["init"]).await?;
-    let warning = "warning: public.outbox had 3 rows before slot \"waljet\" was created: they will not be published";
-    ensure!(init.code == 0 && init.err.starts_with(warning), "{}", init.err);
-    let (_, commands) = init.err.split_once("another program): waljet ").context("it names no commands")?;
-    let (first, second) =
-        commands.lines().next().and_then(|line| line.split_once(", then waljet ")).context("one command")?;
-    for command in [first, second] {
-        let done = run_cli(&rig, &command.split(' ').collect::<Vec<_>>()).await?;
-        ensure!(done.code == 0, "{command}: {}", done.err);
-    }
-    ensure!(rig.stored().await? == 3, "the rows were not published");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn init_reports_what_it_created_before_a_step_that_fails() -> Result<()> {
     let rig = newest().await?;
     let other = connect(&rig.postgres.url()).await?;

@@ -25,6 +25,15 @@ async fn an_upgraded_relay_keeps_relaying_and_each_role_learns_which_grant_it_la
     let mut rig = newest().await?;
     create_roles(&mut rig).await?;
     init(&rig, "--grant-to relay --producer shop").await?;
+    // With these privileges, a service that owns the outbox could run code as the relay.
+    let admin = connect(&rig.postgres.url()).await?;
+    let any =
+        "has_table_privilege('relay', 'outbox', 'INSERT') OR has_table_privilege('relay', 'waljet.timer', 'SELECT')
+        OR has_table_privilege('shop', 'waljet.timer', 'INSERT')";
+    assert_eq!(value(&admin, any).await?, "false");
+    init(&rig, "--grant-to relay --producer shop --timers").await?;
+    init(&rig, "--grant-to relay --producer shop").await?;
+    assert_eq!(value(&admin, &any.replace(" OR ", " AND ")).await?, "true");
     sql_on(&rig, &format!("{WITHOUT_TIMERS}; {DEFAULT_PRIVILEGES}")).await?;
     rig.start_relay()?;
     // Nobody has asked for timers yet.
@@ -35,25 +44,25 @@ async fn an_upgraded_relay_keeps_relaying_and_each_role_learns_which_grant_it_la
         ensure!(text.contains("timers") && !text.lines().any(warns), "{text}");
     }
     rig.set_raw("outbox.timers", "true")?;
-    ensure!(remedy(&rig, "has no table for timers").await?.ends_with("waljet init --grant-to relay"));
+    ensure!(remedy(&rig, "has no table for timers").await?.ends_with("waljet init --timers --grant-to relay"));
     let by_relay = run_cli(&rig, &["init"]).await?;
     ensure!(by_relay.code == 0 && by_relay.err.contains("warning: timers are not set up"), "{}", by_relay.err);
     // The migrations of a service must not fail in a schema that is not its own.
     let (shop, script) = (connect(&url(&rig, "shop")).await?, run_cli(&rig, &["schema", "timers"]).await?.out);
     shop.batch_execute(&script).await?;
 
-    ensure!(init(&rig, "").await?.contains("waljet init --producer shop"));
+    init(&rig, "").await?;
     let anon = connect(&url(&rig, "anon")).await?;
     let refused = value(&anon, SET).await.err().context("default privileges let anon set timers")?;
-    ensure!(format!("{refused:?}").contains("waljet init --producer anon"), "{refused:?}");
+    ensure!(format!("{refused:?}").contains("--producer anon"), "{refused:?}");
     ensure!(value(&anon, "SELECT count(*) FROM waljet.timer").await.is_err());
 
-    init(&rig, "--producer shop").await?;
+    init(&rig, "--timers --producer shop").await?;
     let id = value(&shop, SET).await?;
-    let names_grant = async || rig.log().contains("waljet init --grant-to relay");
+    let names_grant = async || rig.log().contains("waljet init --timers --grant-to relay");
     wait_for("the relay to name the grant", LIMIT, names_grant).await?;
     metric(&rig, "waljet_timers_readable{} 0").await?;
-    ensure!(problems(&rig).await?[0]["hint"].to_string().contains("waljet init --grant-to relay"));
+    ensure!(problems(&rig).await?[0]["hint"].to_string().contains("waljet init --timers --grant-to relay"));
     insert(&rig, 1..=1).await?;
     ensure!(published(&rig, 1).await? != [&*id]);
 
@@ -73,7 +82,7 @@ async fn timers_are_no_way_around_a_policy_and_go_to_no_outbox_of_another_servic
     let policy = "CREATE ROLE tenant; ALTER TABLE outbox ENABLE ROW LEVEL SECURITY;
         CREATE POLICY own ON outbox TO tenant USING (tenant_id = current_user)";
     sql_on(&rig, policy).await?;
-    ensure!(init(&rig, "--producer tenant").await?.contains("gets no privileges for timers"));
+    ensure!(init(&rig, "--timers --producer tenant").await?.contains("gets no privileges for timers"));
     let admin = connect(&rig.postgres.url()).await?;
     assert_eq!(value(&admin, "has_table_privilege('tenant', 'waljet.timer', 'INSERT')").await?, "false");
 

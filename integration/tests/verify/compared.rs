@@ -36,6 +36,7 @@ async fn rows_of_a_table_that_inherits_are_compared() -> Result<()> {
     let child = "CREATE TABLE child () INHERITS (outbox);
          INSERT INTO child (aggregate_type, aggregate_id, event_type, seq) VALUES ('order', '1', 'paid', 0)";
     sql_on(&rig, child).await?;
+    assert_eq!(waljet_integration::run_cli(&rig, &["init", "--skip-existing"]).await?.code, 0);
     rig.up().await?;
     // A row from before `init` is never missing. With another id, it is a row whose event nobody has published.
     finds(&rig, &[], &[]).await?;

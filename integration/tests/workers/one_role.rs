@@ -14,7 +14,8 @@ use waljet_testbed::{JetStream, Pair, Receiver, Reply, Rig, connect, wait_for};
 
 use super::shop::url;
 
-const INIT: [&str; 7] = ["init", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
+const INIT: [&str; 8] =
+    ["init", "--timers", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
 
 const OBJECTS: &str = "CREATE ROLE waljet LOGIN PASSWORD 'secret'; CREATE ROLE shop LOGIN PASSWORD 'secret';
     CREATE TABLE reminder (event_id text); GRANT SELECT, INSERT ON reminder TO shop;

@@ -78,6 +78,7 @@ class Run(Deployment):
         self._start_nats()
         has_slot = self.shop.sql("SHOW wal_level") == [("logical",)]
         self.shop.variables["WALJET_POSTGRES__SOURCE"] = "wal" if has_slot else "poll"
+        self.shop.variables["WALJET_OUTBOX__TIMERS"] = "true"
         with psycopg.connect(self.shop.postgres.url()) as superuser:
             superuser.execute(f"CREATE ROLE service LOGIN; CREATE ROLE relay LOGIN {'REPLICATION' if has_slot else ''}")
         self.waljet("init", *PARTS, "--grant-to", "relay", "--producer", "service")

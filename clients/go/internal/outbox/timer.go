@@ -118,7 +118,7 @@ func WithHint(err error) error {
 	case "3F000", "42703", "42883", "42P01":
 		return &waljet.SetupError{Err: err, Hint: "timers need waljet's current schema; run the service's migrations, or: waljet init"}
 	case "42501":
-		return &waljet.SetupError{Err: err, Hint: "let the owner of schema waljet run: waljet init --producer ROLE"}
+		return &waljet.SetupError{Err: err, Hint: "let the owner of schema waljet run: waljet init --timers --producer ROLE"}
 	}
 	return err
 }

@@ -58,7 +58,7 @@ HINTS = {
     "42703": INSTALL,
     "42883": INSTALL,
     "42P01": INSTALL,
-    "42501": "let the owner of schema waljet run: waljet init --producer ROLE",
+    "42501": "let the owner of schema waljet run: waljet init --timers --producer ROLE",
 }
 
 

@@ -199,7 +199,8 @@ pub(super) const KEYS: &[Key] = &[
          the relay reads that table, and otherwise into `outbox.table`. With `auto`, a relay that reads \
          `public.outbox` always moves timers, and any other relay moves them only if no relay reads `public.outbox`. \
          Only one relay per database, including its standby servers, should move timers. If `auto` would enable \
-         several relays, set `false` on all but one.",
+         several relays, set `false` on all but one. With `true`, `waljet init` also grants the privileges for \
+         timers.",
     ),
     unset("outbox.columns.id", ValueKind::Column, "The event id, sent as `Nats-Msg-Id`."),
     unset(

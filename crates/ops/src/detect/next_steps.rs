@@ -142,7 +142,7 @@ impl Handover {
                     "this publishes no existing row; if that relay deletes the rows that it has sent, run {}",
                     backfill("true")
                 ),
-                command("init"),
+                command("init --skip-existing"),
             ),
         }
     }

@@ -5,15 +5,17 @@
 //! recorded first, so that no later repair publishes them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, counted, hint};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
+use waljet_pipeline::Checkpoint;
 use waljet_pipeline::diagnosis::Cause;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING, ROWS_IN_DOUBT};
 use waljet_pipeline::restore::catch_up::{Compare, RecoveryOptions};
-use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
 use waljet_postgres::installation::backfill::{backfill_command, unmark};
 use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::installation::remove_mark;
@@ -29,6 +31,9 @@ use super::warnings::warn_of_unread_slot;
 use super::{InitRequest, InitStep, StepReporter};
 use crate::problem::dead_letters;
 use crate::slot;
+
+/// How often a command looks whether another one has finished the backfill.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Publishes what is in the table, and creates the slot that continues from there.
 pub fn backfill<'a>(
@@ -63,6 +68,45 @@ pub fn backfill<'a>(
         }
         run_result
     })
+}
+
+/// Publishes the rows that [`init`](super::init) has found to be the relay's own, and creates the slot that continues
+/// from there. Of several commands that get here together, one does the work, and the others wait for it.
+pub fn publish_existing<'a>(
+    relay: &'a RelayOptions,
+    request: &'a InitRequest,
+    mut shutdown: Shutdown,
+    reporter: &'a dyn StepReporter,
+) -> Job<'a, Exit> {
+    Box::pin(async move {
+        warn_of_superuser(relay, reporter).await?;
+        let exit = loop {
+            match Box::pin(publish(relay, request, Compare::Chosen, shutdown.clone(), reporter)).await {
+                Err(failure) if failure.faults.iter().any(|fault| fault.code == SLOT_ACTIVE) => {}
+                Err(mut failure) => {
+                    failure.faults.iter_mut().for_each(|fault| advise_to_repeat(fault, &repeat_command(request)));
+                    return Err(failure);
+                }
+                Ok(exit) => break exit,
+            }
+            tokio::select! {
+                () = tokio::time::sleep(RETRY_INTERVAL) => {}
+                () = shutdown.draining() => return Ok(Exit::Failed),
+            }
+            if matches!(checkpoint::load(relay).await?, Some(Checkpoint { gap: None, stream: Some(_), .. })) {
+                break Exit::Done;
+            }
+        };
+        if exit != Exit::Failed {
+            request.advise_check(relay, reporter);
+        }
+        Ok(exit)
+    })
+}
+
+/// Returns the command that continues an interrupted backfill.
+fn repeat_command(request: &InitRequest) -> Hint {
+    if request.backfill { backfill_command(request.condition.as_deref()) } else { command("init") }
 }
 
 /// Returns whether the slot exists, and was not left by an unfinished catch-up or backfill.
@@ -129,16 +173,17 @@ async fn publish(
     mut shutdown: Shutdown,
     reporter: &dyn StepReporter,
 ) -> Result<Exit, Failure> {
-    // The operator has chosen these rows, including those for which a poller has scheduled a retry.
-    let relay = &RelayOptions { outbox: relay.outbox.clone().without_due_times(), ..relay.clone() };
+    // The operator has chosen these rows, including those for which a poller has scheduled a retry. After
+    // `--skip-existing`, they are new rows instead.
+    let outbox = if request.skip_existing { relay.outbox.clone() } else { relay.outbox.clone().without_due_times() };
+    let relay = &RelayOptions { outbox, ..relay.clone() };
     let process = ProcessState::default();
     // What to do with rows for which it cannot be told whether they were published.
     let in_doubt = relay.in_doubt;
     let recovery_options =
         RecoveryOptions { compare, in_doubt, accepts_move: relay.polls(), is_attended: true, ..Policy::Any.into() };
     let stopped = || {
-        let again = backfill_command(request.condition.as_deref());
-        reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", again));
+        reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", repeat_command(request)));
         Exit::Failed
     };
     let new_slot = NewSlot { failover: request.failover(), wait: request.create_wait() };

@@ -5,67 +5,58 @@
 
 use waljet_fault::{Action, Fault, Remedy, hint};
 use waljet_job::{Exit, Failure, Reporter};
+use waljet_pipeline::Checkpoint;
 use waljet_pipeline::error::CHECKPOINT_MISSING;
-use waljet_postgres::{ProvisionOptions, StepOutcome, StepResult, TableName};
 use waljet_relay::{CheckpointStore, RelayOptions, checkpoint, observe};
 
-use super::{InitRequest, StepReporter};
+use super::InitRequest;
 use crate::slot;
 
-/// Checks the tables, the publication and the stream as they are. A read that fails is left to the step that needs it.
-pub(super) async fn check(relay: &RelayOptions, request: &InitRequest, reporter: &dyn Reporter) -> Result<(), Failure> {
-    let mut obstacles = waljet_postgres::missing_columns(&relay.source).await.unwrap_or_default();
+/// Checks the tables, the publication and the stream as they are. What cannot be read is an obstacle, too. Returns the
+/// gap of a stream that has another database's events, for [`check_with_tables`].
+pub(super) async fn check(
+    relay: &RelayOptions,
+    request: &InitRequest,
+    reporter: &dyn Reporter,
+) -> Result<Option<Fault>, Failure> {
+    let mut obstacles = waljet_postgres::missing_columns(&relay.source).await.unwrap_or_else(|fault| vec![fault]);
     if obstacles.is_empty() {
-        obstacles.extend(waljet_postgres::unpublished_columns(&relay.source).await.unwrap_or_default());
+        obstacles.extend(waljet_postgres::unpublished_columns(&relay.source).await.unwrap_or_else(Some));
     }
+    let mut foreign_events = None;
     if !request.without_stream {
         obstacles.extend(stream_conflicts(relay).await);
-        if request.backfill {
-            obstacles.extend(observe::other_databases_events(relay).await);
-        }
+        foreign_events = observe::other_databases_events(relay).await;
+        obstacles.extend(foreign_events.take_if(|_| request.backfill));
     }
     if !relay.polls()
-        && matches!(slot::own(&relay.source).await, Ok(None))
+        && slot::own(&relay.source).await?.is_none()
         && let Some(fault) = slot::why_unreadable(relay).await
     {
         // A relay with another role has another URL, which may bypass a pooler.
         if request.roles.grant_to.is_some() { warn(&fault, reporter) } else { obstacles.push(fault) }
     }
+    stop_or_warn(relay, request, obstacles, reporter).await.map(|()| foreign_events)
+}
+
+/// Checks what can be decided or repaired only once the tables exist.
+pub(super) async fn check_with_tables(
+    relay: &RelayOptions,
+    request: &InitRequest,
+    foreign_events: Option<Fault>,
+    has_new_tables: bool,
+    reporter: &dyn Reporter,
+) -> Result<(), Failure> {
+    let mut obstacles = Vec::from_iter(foreign_events);
+    if has_new_tables {
+        obstacles.extend(waljet_postgres::missing_columns(&relay.source).await?);
+    }
     stop_or_warn(relay, request, obstacles, reporter).await
 }
 
-/// Checks what can be decided or repaired only once the tables exist, and creates them for that, but no slot. Returns
-/// the new tables.
-pub(super) async fn check_with_tables(
-    relay: &RelayOptions,
-    options: &ProvisionOptions,
-    request: &InitRequest,
-    reporter: &dyn StepReporter,
-) -> Result<Vec<TableName>, Failure> {
-    // A database that replaces another one takes over its stream with a repair, which needs the tables.
-    let foreign = if request.without_stream { None } else { observe::other_databases_events(relay).await };
-    let mut new_tables = Vec::new();
-    // A template may use a column that the user has yet to add to a new table.
-    if foreign.is_some() || relay.tables().any(|(table, _)| !table.columns.in_templates.is_empty()) {
-        let mut each = |done: &StepResult| {
-            if done.outcome != StepOutcome::Existed {
-                new_tables.extend(done.table.clone());
-                reporter.step(done.into());
-            }
-        };
-        waljet_postgres::init(&ProvisionOptions { create_slot: false, ..options.clone() }, &mut each).await?;
-        let mut obstacles = Vec::from_iter(foreign);
-        if !new_tables.is_empty() {
-            obstacles.extend(waljet_postgres::missing_columns(&relay.source).await?);
-        }
-        stop_or_warn(relay, request, obstacles, reporter).await?;
-    }
-    Ok(new_tables)
-}
-
-/// Returns the settings of the stream with which the relay cannot publish.
+/// Returns the settings of the stream with which the relay cannot publish, or why they cannot be read.
 pub(super) async fn stream_conflicts(relay: &RelayOptions) -> Vec<Fault> {
-    waljet_jetstream::stream_conflicts(&relay.nats, &relay.stream, relay.lane).await.unwrap_or_default()
+    waljet_jetstream::stream_conflicts(&relay.nats, &relay.stream, relay.lane).await.unwrap_or_else(|fault| vec![fault])
 }
 
 /// Fails with the obstacles, or only prints them if a relay has run before.
@@ -101,6 +92,8 @@ pub async fn has_invalidated_slot(relay: &RelayOptions) -> bool {
 
 async fn has_run(relay: &RelayOptions) -> bool {
     match checkpoint::load_as_owner(relay).await {
+        // With polling, `init` itself stores the first checkpoint.
+        Ok(Some(Checkpoint { stream: None, gap: None, .. })) if relay.polls() => false,
         Ok(stored) if relay.checkpoint.store != CheckpointStore::None => stored.is_some(),
         Err(fault) if fault.code == CHECKPOINT_MISSING && fault.remedy != Remedy::Grant => false,
         // Without a checkpoint that can be read, only the slot tells.

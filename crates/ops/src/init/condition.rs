@@ -66,8 +66,11 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
 /// Fails if a relay already has a position: that relay would publish every new row, regardless of the condition.
 async fn ensure_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fault> {
     // `waljet serve` starts its own relay, and records the earlier rows that it leaves unsent.
-    let unsent = Installation::inspect(&relay.source).await?.unsent_rows().await?;
-    if relay.has_own_broker || unsent.is_some_and(|unsent| unsent.condition.is_some()) {
+    let installation = Installation::inspect(&relay.source).await?;
+    let unsent = installation.unsent_rows().await?;
+    if relay.has_own_broker && installation.has_checkpoint().await?
+        || unsent.is_some_and(|unsent| unsent.condition.is_some())
+    {
         return Err(halt(CATCH_UP, "--where cannot select among the rows that waljet serve has left unpublished")
             .hint(hint!("delete the rows that must not be published, then run: {}", backfill_command(None))));
     }

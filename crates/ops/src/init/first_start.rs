@@ -1,9 +1,9 @@
-//! Handles the rows that are already in the outbox when `waljet serve` starts for the first time.
+//! The first start of `waljet serve`: clears what a reset has left, and runs the backfill that `existing_rows` has
+//! decided on.
 //!
-//! A new replication slot sends only later rows, but the service may have inserted events since its migration created
-//! the outbox. So the first start begins with a backfill, which reads these rows from the table and publishes them.
-//! Rows from before the migration stay "unsent": warnings mention them until the user deletes them, or publishes them
-//! with `waljet init --backfill`.
+//! Some rows are "unsent": those that were loaded into a recreated outbox, and those that a first start of release
+//! 0.7.0 has left out. `waljet status` mentions them until the user deletes them, or publishes them with
+//! `waljet init --backfill`.
 //!
 //! `has_own_broker` means that the stream is in the built-in NATS server of `waljet serve`.
 
@@ -14,9 +14,9 @@ use waljet_pipeline::Columns;
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::{Installation, UnsentCount};
 use waljet_postgres::timers::TimerOptions;
-use waljet_relay::{RelayOptions, observe};
+use waljet_relay::RelayOptions;
 
-use super::backfill::{backfill, warn_of_superuser};
+use super::backfill::{publish_existing, warn_of_superuser};
 use super::{InitRequest, StepReporter};
 use crate::problem::{Condition, Problem, SystemPart};
 
@@ -41,25 +41,12 @@ pub async fn clear_after_reset(relay: &RelayOptions, reporter: &dyn Reporter) ->
     Ok(())
 }
 
-/// Returns whether a relay that has no slot or checkpoint yet can [begin] with a backfill. That requires waljet's own
-/// outbox table, a stream that has never had events, and a database that awaits its first start.
-pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
-    if relay.outbox.tables.is_empty() || !has_own_outbox(relay) || relay.why_no_journal().is_some() {
-        return Ok(false);
-    }
-    let client = waljet_jetstream::connect(&relay.nats).await?;
-    // A missing stream has no events, and `init` reports any other fault.
-    Ok(waljet_jetstream::has_all_messages(&client, &relay.nats, &relay.stream.stream).await?
-        && !matches!(observe::last_stored(relay).await, Ok(Some(_)))
-        && Installation::inspect(&relay.source).await?.awaits_first_start(relay.has_own_broker).await?)
-}
-
-/// Publishes the rows inserted since the migration, and creates the slot or checkpoint that continues after them.
+/// Publishes the existing rows, and creates the slot or checkpoint that continues after them.
 ///
 /// If it is interrupted, it leaves either no checkpoint, or that of an unfinished catch-up, which the relay completes.
 pub async fn begin(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<(), Failure> {
     // The shutdown signal is a dummy, because the supervisor cancels the setup by dropping this future.
-    if let Err(mut failure) = backfill(relay, &InitRequest::default(), Trigger::new().1, reporter).await {
+    if let Err(mut failure) = publish_existing(relay, &InitRequest::default(), Trigger::new().1, reporter).await {
         // Let the supervisor retry an interrupted backfill, instead of asking the operator to repeat a command.
         for interruption in failure.faults.iter_mut().filter(|fault| fault.code == CATCH_UP) {
             interruption.action = Action::Retry;
@@ -67,7 +54,6 @@ pub async fn begin(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<
         }
         return Err(failure);
     }
-    remark(relay).await.iter().for_each(|remark| reporter.warn(remark));
     Ok(())
 }
 
@@ -105,7 +91,7 @@ fn remedies(UnsentCount { delete, .. }: &UnsentCount) -> Hint {
 }
 
 /// Publishes the rows that the first start left out, by inserting them again so that the relay sees them as new rows.
-/// Returns `false` if an ordinary [`backfill()`] is needed instead.
+/// Returns `false` if an ordinary [`backfill`](super::backfill()) is needed instead.
 pub fn publish_unsent<'a>(relay: &'a RelayOptions, reporter: &'a dyn Reporter) -> Job<'a, bool> {
     Box::pin(async move {
         // `init` reports an unreachable database later, together with all other faults.

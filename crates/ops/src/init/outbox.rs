@@ -9,34 +9,30 @@ use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Fault, Runner, hint};
 use waljet_job::Failure;
 use waljet_postgres::installation::Installation;
-use waljet_postgres::{ExistingRows, ProvisionOptions, SharedControlConnection, StepOutcome, StepResult};
+use waljet_postgres::{ProvisionOptions, SharedControlConnection, StepOutcome, StepResult, TableName};
 use waljet_relay::checkpoint::RelayCheckpointStore;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::new_slot::BeforeNewSlot;
 use waljet_relay::{RelayOptions, journal, observe};
 
 use super::warnings::warn_of;
-use super::{InitRequest, InitStep, StepReporter, can_start};
+use super::{InitRequest, InitStep, Start, StepReporter, can_start, existing_rows};
 
-/// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not
-/// send.
+/// Checks that everything can be created, and changes nothing.
 pub(super) async fn check(
     relay: &RelayOptions,
     options: &ProvisionOptions,
     request: &InitRequest,
     flags: &str,
-) -> Result<Vec<ExistingRows>, Failure> {
+) -> Result<(), Failure> {
     let grantees = request.roles.grantees(relay, options);
     // Check both servers concurrently, and collect the faults of both.
     let nats = (!request.without_stream).then(|| Box::pin(waljet_jetstream::check_init(&relay.nats, &relay.stream)));
     let (postgres, nats) =
         tokio::join!(Box::pin(waljet_postgres::check_init(options, &grantees, flags)), OptionFuture::from(nats));
-    let (rows, mut faults) = match postgres {
-        Ok(rows) => (rows, Vec::new()),
-        Err(faults) => (Vec::new(), faults),
-    };
+    let mut faults = postgres.err().unwrap_or_default();
     faults.extend(nats.and_then(Result::err));
-    if faults.is_empty() { Ok(rows) } else { Err(can_start::failure(faults)) }
+    if faults.is_empty() { Ok(()) } else { Err(can_start::failure(faults)) }
 }
 
 /// Creates the stream unless it exists. If the journal describes a lost stream, the new one is marked as its successor.
@@ -67,11 +63,14 @@ pub async fn is_stream_built_in(relay: &RelayOptions) -> bool {
 
 /// Creates everything, and returns whether the slot is new.
 ///
-/// The stream is created first: only NATS knows whether that is possible, and an empty stream does no harm.
+/// The stream is created first: only NATS knows whether that is possible, and an empty stream does no harm. If skipped
+/// rows cannot be recorded, `start` is changed, since later rows cannot be told from them.
 pub(super) async fn create(
     relay: &RelayOptions,
     options: &ProvisionOptions,
     request @ InitRequest { roles, without_stream, .. }: &InitRequest,
+    start: &mut Start,
+    foreign_events: Option<Fault>,
     reporter: &dyn StepReporter,
 ) -> Result<bool, Failure> {
     let inherited = journal::for_new_stream(relay).await?;
@@ -116,9 +115,23 @@ pub(super) async fn create(
     // The tables, the publication and the slot.
     let last_stored = if relay.polls() && !without_stream { observe::last_stored(relay).await? } else { None };
     let options = &ProvisionOptions { last_stored, ..options.clone() };
-    let (mut is_new_slot, mut new_tables) = (false, Vec::new());
-    if request.is_command {
-        new_tables = Box::pin(can_start::check_with_tables(relay, options, request, reporter)).await?;
+    let mut is_new_slot = false;
+    let skips = matches!(start, Start::Skip);
+    let mut new_tables = Vec::new();
+    // Some things can be checked, repaired or recorded only once the tables exist. A template may use a column that the
+    // user has yet to add to a new table. A database that replaces another one takes over its stream with a repair.
+    let has_templates = request.is_command && relay.tables().any(|(table, _)| !table.columns.in_templates.is_empty());
+    if skips {
+        // Preparing a table for polling can take long, and the rows that are committed meanwhile are not skipped.
+        new_tables = create_without_slot(&ProvisionOptions { tables_only: true, ..options.clone() }, reporter).await?;
+        if foreign_events.is_none() && !Box::pin(existing_rows::skip(relay, request, reporter)).await? {
+            *start = Start::Continue;
+        }
+    }
+    if has_templates || foreign_events.is_some() {
+        new_tables.extend(create_without_slot(options, reporter).await?);
+        Box::pin(can_start::check_with_tables(relay, request, foreign_events, !new_tables.is_empty(), reporter))
+            .await?;
     }
     let mut each = |done: &StepResult| {
         // The slot is the last step, so the value from the last call is the one that counts. It has to be last,
@@ -149,6 +162,19 @@ pub(super) async fn create(
         }
     }
     Ok(is_new_slot)
+}
+
+/// Creates everything in the database except the slot, and returns the new tables.
+async fn create_without_slot(options: &ProvisionOptions, reporter: &dyn StepReporter) -> Result<Vec<TableName>, Fault> {
+    let mut new_tables = Vec::new();
+    let mut each = |done: &StepResult| {
+        if done.outcome != StepOutcome::Existed {
+            new_tables.extend(done.table.clone());
+            reporter.step(done.into());
+        }
+    };
+    waljet_postgres::init(&ProvisionOptions { create_slot: false, ..options.clone() }, &mut each).await?;
+    Ok(new_tables)
 }
 
 /// Reports a stream or a bucket, and returns whether it is new.

@@ -5,7 +5,7 @@ use waljet_job::{Failure, Silent};
 use waljet_postgres::error::SLOT_INVALIDATED;
 use waljet_relay::RelayOptions;
 
-use super::{InitRequest, InitStep, StepReporter, outbox};
+use super::{InitRequest, InitStep, Start, StepReporter, outbox};
 
 /// Checks that [`create`] can succeed after the relay's slot is dropped.
 pub(crate) async fn check(relay: &RelayOptions) -> Result<(), Failure> {
@@ -19,7 +19,7 @@ pub(crate) async fn check(relay: &RelayOptions) -> Result<(), Failure> {
 /// Creates what is missing, so that the relay begins with the next event.
 pub(crate) async fn create(relay: &RelayOptions) -> Result<(), Failure> {
     let request = InitRequest::default();
-    outbox::create(relay, &request.options(relay)?, &request, &Silent).await.map(drop)
+    outbox::create(relay, &request.options(relay)?, &request, &mut Start::Continue, None, &Silent).await.map(drop)
 }
 
 impl StepReporter for Silent {

@@ -1,31 +1,35 @@
 //! The timer step of `waljet init`: installs the tables for delayed events, and grants the privileges for them. The
 //! producer (the service) sets timers; the relay is their "mover", which moves each due one into the outbox.
 //!
+//! The privileges are granted only on request: with them, a service that owns the outbox can run its triggers as the
+//! relay's role, which can read the whole WAL.
+//!
 //! A relay works without timers. If the role may not create or grant them, `init` reports that and continues.
 
-use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint, shell_option};
+use waljet_fault::{Fault, Hint, hint};
 use waljet_postgres::error::{PRIVILEGE, STANDBY};
 use waljet_postgres::timers::Timers;
-use waljet_postgres::{
-    Grantee, StepOutcome, TableName, grant, has_insert_policy, init_timers, mover_grants, producers_without_timers,
-    timer_grants,
-};
-use waljet_relay::RelayOptions;
+use waljet_postgres::{Grantee, TableName, grant, has_insert_policy, init_timers, mover_grants, timer_grants};
+use waljet_relay::{RelayOptions, TimerMode};
 
 use super::roles::{Roles, service, statements};
-use super::{InitStep, StepReporter};
+use super::{InitRequest, InitStep, StepReporter};
 use crate::timers::are_wanted;
 
-/// Creates the timer tables, and grants the missing privileges.
-pub(super) async fn create(relay: &RelayOptions, roles: &Roles, reporter: &dyn StepReporter) -> Result<(), Fault> {
+/// Creates the timer tables, and grants the missing privileges if they are requested.
+pub(super) async fn create(
+    relay: &RelayOptions,
+    request: &InitRequest,
+    reporter: &dyn StepReporter,
+) -> Result<(), Fault> {
+    let roles = &grantees(relay, request);
     let Some(outbox) = outbox(relay) else { return Ok(()) };
     match Box::pin(create_and_grant(relay, &outbox, roles, reporter)).await {
         Err(fault) if fault.code == STANDBY => {
             reporter.remark("timers are not set up, because a relay that reads a standby cannot fire them");
             Ok(())
         }
-        Err(fault) if fault.code == PRIVILEGE => {
+        Err(fault) if fault.code == PRIVILEGE && !request.timers => {
             let hint =
                 fault.advice.clone().unwrap_or_else(|| "let the owner of the database repeat the command".into());
             let text = hint!("timers are not set up: {}; to use them: {}", fault.summary(), hint);
@@ -44,10 +48,16 @@ pub(super) fn part_sql(relay: &RelayOptions) -> String {
 }
 
 /// Returns the grants for timers as SQL.
-pub(super) fn grants_sql(relay: &RelayOptions, roles: &Roles) -> String {
+pub(super) fn grants_sql(relay: &RelayOptions, request: &InitRequest) -> String {
+    let roles = grantees(relay, request);
     let Some(outbox) = outbox(relay) else { return String::new() };
     let grantees = [service(&roles.grant_to, mover_grants(&outbox)), service(&roles.producer, timer_grants())];
     grantees.iter().flatten().map(|grantee| statements(grantee, relay.source.connect.dbname())).collect()
+}
+
+/// Returns the roles that get the privileges for timers.
+fn grantees(relay: &RelayOptions, request: &InitRequest) -> Roles {
+    if request.timers || relay.timer_mode == TimerMode::On { request.roles.clone() } else { Roles::default() }
 }
 
 async fn create_and_grant(
@@ -57,8 +67,7 @@ async fn create_and_grant(
     reporter: &dyn StepReporter,
 ) -> Result<(), Fault> {
     let connect = &relay.source.connect;
-    let done = init_timers(connect).await?;
-    reporter.step((&done).into());
+    reporter.step((&init_timers(connect).await?).into());
     let mut producer = service(&roles.producer, timer_grants());
     if let Some(Grantee { role, grants, .. }) = &producer
         && has_insert_policy(connect, outbox, role).await?
@@ -75,17 +84,6 @@ async fn create_and_grant(
     for Grantee { role, grants, .. } in service(&roles.grant_to, mover_grants(outbox)).iter().chain(&producer) {
         for granted in grant(connect, role, grants).await? {
             reporter.step(InitStep::Granted(&format!("{granted} to {role}")));
-        }
-    }
-    // If timers were just added by an upgrade, existing producer roles lack the privileges for them. Name those roles
-    // now: later, they would get only "permission denied for schema waljet".
-    if done.outcome == StepOutcome::Created && roles.producer.is_none() {
-        for role in producers_without_timers(connect, outbox).await? {
-            let flag = shell_option("--producer", &role);
-            reporter.advise(&hint!(
-                "role {role:?} may publish, but not set timers; to allow it: {}",
-                command(format!("init {flag}"))
-            ));
         }
     }
     Ok(())

@@ -1,22 +1,19 @@
-//! The warnings of `init`: which rows will not be published, and what prevents the relay from starting.
+//! The warnings of `init`: what prevents the relay from starting, and what may harm it later.
 //!
-//! The `unsent` arguments list the tables that already had rows. They are `Some` only if the slot is new, or for a
-//! polling relay its checkpoint (the record of its progress). A gap means that events may be missing from the stream.
+//! For a polling relay, "a new slot" means its first checkpoint (the record of its progress). A gap means that events
+//! may be missing from the stream.
 
 use waljet_fault::hint::command;
-use waljet_fault::{Check, Fault, Finding, Hint, counted, hint};
+use waljet_fault::{Check, Fault, Finding, Hint, hint};
 use waljet_job::{Failure, Reporter};
 use waljet_pipeline::diagnosis::{Diagnosis, diagnose};
 use waljet_pipeline::error::{DROP_SLOT_WARNING, own_stream};
 use waljet_postgres::risks::{self, Risks};
-use waljet_postgres::{ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot};
+use waljet_postgres::{Failover, ProvisionOptions, SourceOptions, slot};
 use waljet_relay::observe::Depth;
 use waljet_relay::{RelayOptions, observe};
 
 use super::{InitRequest, can_start};
-
-/// Advice for users of a poller: a backfill without `--where` would republish everything that it has sent.
-const WHERE_HINT: &str = "if another relay has sent some, a backfill needs --where with a condition for the others";
 
 /// Prints the warnings among these checks.
 pub(super) fn warn_of<'a>(checks: impl IntoIterator<Item = &'a Check>, reporter: &dyn Reporter) {
@@ -59,16 +56,16 @@ pub(super) async fn warn_of_unread_slot(relay: &RelayOptions, reporter: &dyn Rep
 pub(super) async fn of_slot(
     relay: &RelayOptions,
     options: &ProvisionOptions,
-    unsent: Option<Vec<ExistingRows>>,
+    is_new_slot: bool,
 ) -> Result<Vec<Hint>, Fault> {
     let name = &options.slot;
     let failover = options.failover == Failover::On;
-    let Some(unsent) = unsent else {
+    if !is_new_slot {
         // The slot existed already, so it can only lack the requested `--failover`.
         let slot = if failover { slot::show(&options.connect, name).await? } else { None };
         let warn = |remedy| hint!("slot {name:?} was created without --failover, so a failover loses it; {remedy}");
         return Ok(slot.and_then(|slot| slot.failover_remedy()).map(warn).into_iter().collect());
-    };
+    }
     // A new slot for a stream that has events: an earlier slot may have been lost, with the events that it still had.
     if let Ok(Some(last)) = observe::last_stored(relay).await {
         let stream = &relay.stream.stream;
@@ -80,57 +77,33 @@ pub(super) async fn of_slot(
             used_stream_warning(relay),
         ]);
     }
-    let flags = if failover { "--backfill --failover" } else { "--backfill" };
-    let warn = |ExistingRows { table, count }| {
-        let (rows, why) = match count {
-            Ok(rows) if rows < MANY_ROWS => (format!("had {}", counted(rows, "row")), String::new()),
-            Ok(rows) => (format!("had {rows} or more rows"), String::new()),
-            Err(fault) => ("may have rows from".to_owned(), format!(" ({})", fault.summary())),
-        };
-        hint!(
-            "{table} {rows} before slot {name:?} was created{why}: they will not be published; {WHERE_HINT}; \
-             to publish them, too, replace the slot ({DROP_SLOT_WARNING}): {}, then {}",
-            command("slot drop --yes"),
-            command(format!("init {flags}"))
-        )
-    };
-    Ok(unsent.into_iter().map(warn).collect())
+    Ok(Vec::new())
 }
 
-/// Reports what prevents the start of a polling relay, and returns the warnings about rows that it will not publish.
+/// Reports what prevents the start of a polling relay, and returns the warning about a stream that has events.
 pub(super) async fn of_polling(
     relay: &RelayOptions,
     options: &ProvisionOptions,
     request: &InitRequest,
-    unsent: Option<Vec<ExistingRows>>,
+    is_new_slot: bool,
     reporter: &dyn Reporter,
 ) -> Result<Vec<Hint>, Failure> {
     let faults = waljet_postgres::polling_faults(&relay.source, request.roles.grant_to.as_deref()).await?;
     // These conditions can be checked only after the grants, so the first `init` has already stored its checkpoint.
-    if request.is_command && unsent.is_some() && !faults.is_empty() {
-        return Err(can_start::failure(faults));
+    if request.is_command {
+        can_start::stop_or_warn(relay, request, faults, reporter).await?;
+    } else {
+        faults.iter().for_each(|fault| can_start::warn(fault, reporter));
     }
     let mut gap = None;
     if options.create_slot {
         let Diagnosis { database, source, .. } = diagnose(&observe::observe(relay, Depth::Positions).await);
         gap = source.into_fault().or(database.into_fault());
     }
+    gap.iter().for_each(|fault| can_start::warn(fault, reporter));
     let is_stream_used =
-        unsent.is_some() && !relay.has_own_broker && matches!(observe::last_stored(relay).await, Ok(Some(_)));
-    // With a gap, the relay does not start at all, so the gap is reported instead of the unsent rows.
-    let unsent = if gap.is_none() { unsent.unwrap_or_default() } else { Vec::new() };
-    faults.iter().chain(&gap).for_each(|fault| can_start::warn(fault, reporter));
-    let mut warnings = Vec::new();
-    for ExistingRows { table, .. } in unsent {
-        warnings.push(hint!(
-            "the rows that {table} has now will not be published; {WHERE_HINT}; to publish them, too: {}",
-            command("init --backfill")
-        ));
-    }
-    if is_stream_used {
-        warnings.push(used_stream_warning(relay));
-    }
-    Ok(warnings)
+        is_new_slot && !relay.has_own_broker && matches!(observe::last_stored(relay).await, Ok(Some(_)));
+    Ok(Vec::from_iter(is_stream_used.then(|| used_stream_warning(relay))))
 }
 
 /// Warns that the stream has events already. This is no error: the database may have moved, or may share the stream.

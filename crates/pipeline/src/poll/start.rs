@@ -10,8 +10,7 @@
 
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Remedy::Init;
-use waljet_fault::hint::command;
-use waljet_fault::{Action, Fault, hint};
+use waljet_fault::{Action, Fault};
 
 use super::servers::{LeaseClaim, Range, Round, Tables};
 use crate::diagnosis::{check_polling, polling_snapshot};
@@ -23,11 +22,7 @@ use crate::{Checkpoint, Confirmed, Identity, StreamMark, Visible, database_went_
 #[must_use]
 pub fn never_started(name: &str) -> Fault {
     let what = format!("there is no checkpoint {name:?}, so the relay does not know where to begin polling");
-    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(hint!(
-        "run {} to begin with the next event, or {} to also publish the existing rows that are not in the stream",
-        Init,
-        command("init --backfill")
-    ))
+    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init)
 }
 
 impl LeaseClaim {

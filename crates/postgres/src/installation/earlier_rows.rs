@@ -13,6 +13,7 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault, hint};
 use waljet_pipeline::{OutboxTable, Visible};
 
+use super::existing_rows::IS_READABLE;
 use crate::connect::control_connection::{ControlConnection, REPEATABLE_READ};
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::error::{PRIVILEGE, TABLE_MISSING, hint_own_tables};
@@ -107,6 +108,34 @@ impl EarlierRows {
         Ok(false)
     }
 
+    /// Returns the ids of a table's rows that do not meet its [condition](Self::conditions). With `first`, only those
+    /// that are visible in this snapshot. A table that the role may not read has none.
+    pub async fn other_ids(
+        source: &SourceOptions,
+        (table, name): (&OutboxTable, &TableName),
+        is_earlier: Option<&str>,
+        first: Option<&Visible>,
+    ) -> Result<Vec<String>, Fault> {
+        let (control, context) = (source.connect.acquire().await?, format!("look for new rows of {name}"));
+        let mut ids = Vec::new();
+        let readable = format!("SELECT FROM pg_class c WHERE oid = {} AND {IS_READABLE}", name.oid());
+        let any_row = format!("SELECT FROM {} LIMIT 1", name.quoted());
+        if !control.rows(&context, &readable).await?.is_empty() && !control.rows(&context, &any_row).await?.is_empty() {
+            let is_visible = first.map(|first| is_stored(table.columns.xid.as_deref().unwrap_or_default(), first));
+            let sql = format!(
+                "SET LOCAL statement_timeout = 0; SELECT {} AS id FROM {} WHERE ({}) IS NOT TRUE AND {}",
+                id_text(name, &table.columns.id),
+                name.quoted(),
+                is_earlier.unwrap_or("false"),
+                is_visible.as_deref().unwrap_or("true")
+            );
+            let rows = control.rows_within(&context, &sql, NEXT_ROW_TIMEOUT).await?;
+            ids.extend(rows.iter().map(|row| text(row, "id").to_owned()));
+        }
+        control.keep_open();
+        Ok(ids)
+    }
+
     /// Removes the record, because a backfill publishes these rows. Returns `false` if it stays, because a condition
     /// has excluded them.
     pub async fn release(source: &SourceOptions) -> Result<bool, Fault> {
@@ -125,6 +154,8 @@ impl EarlierRows {
 /// Which rows of a table the relay has to publish. All others are earlier rows.
 #[derive(Debug)]
 pub enum OwnRows<'a> {
+    /// No row.
+    None,
     /// The rows that meet a [checked](super::backfill::check_condition) condition.
     Matching(&'a str),
     /// The rows with these ids, which the slot will send.
@@ -176,6 +207,7 @@ impl Recording {
         let (Self { control, slot }, id, outbox) = (self, &table.columns.id, name.oid());
         let time = AgeColumns::read(control, &[(table, name)]).await?.pop().and_then(|columns| columns.created_at);
         let is_own = match &own {
+            OwnRows::None => "false".to_owned(),
             // The line break ends any `--` comment in the condition.
             OwnRows::Matching(condition) => format!("{condition}\n"),
             OwnRows::InSlot(ids) => {

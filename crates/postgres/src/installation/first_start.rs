@@ -1,14 +1,15 @@
-//! Decides what happens to the rows that `public.outbox` has before the first start of `waljet serve`. Rows that a
-//! service has written since the table was created must be published. Rows that came with a dump must not, because
-//! another installation may have published them already.
+//! Tells the rows that a service has written since its migration created `public.outbox` from rows that came with a
+//! dump, which another installation may have published already. The migration leaves a marker with its time for that.
 //!
-//! The migration that creates the table leaves a marker with its time. If no row is older than the marker, all rows are
-//! published. Otherwise the existing rows stay [unsent](UnsentRows). The boundary is stored in `waljet.installation`: a
-//! row is unsent if its `seq` is at most `unsent_to`, and its `created_at` is before `unsent_before`.
+//! If an outbox was recreated under a running `waljet serve`, and has rows that are older than its marker, they stay
+//! [unsent](UnsentRows), as did such rows at a first start of release 0.7.0. The boundary is stored in
+//! `waljet.installation`: a row is unsent if its `seq` is at most `unsent_to`, and its `created_at` is before
+//! `unsent_before`.
 
 use waljet_fault::Fault;
 
 use super::Installation;
+use super::existing_rows::IS_READABLE;
 use super::mark::Marks;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::options::TableName;
@@ -53,7 +54,7 @@ impl Installation {
         Ok(!self.texts(&[], &query).await?.is_empty())
     }
 
-    /// Returns whether no relay has ever used the database, and this role can record which outbox rows stay unsent.
+    /// Returns whether no relay has ever used the database, and this role can read the outbox.
     pub async fn awaits_first_start(mut self, is_built_in: bool) -> Result<bool, Fault> {
         // A publication normally shows that a relay has used the database. Ignore it if the outbox is new, since a
         // migration may have created the publication, or it has survived a reset. With an external NATS server, it
@@ -73,9 +74,45 @@ impl Installation {
             && self.trace_of_another().await?.is_none())
     }
 
-    /// Stores which rows stay unsent. This runs before the relay's first position is stored, so an interrupted start
-    /// repeats it.
-    pub async fn note_unsent_rows(&self) -> Result<(), Fault> {
+    /// Returns whether `public.outbox` has waljet's own columns, and all its rows were written since its marker.
+    pub async fn is_marked(&self) -> Result<bool, Fault> {
+        let readable = format!("SELECT 1 FROM pg_class c WHERE oid = {} AND {IS_READABLE}", outbox().oid());
+        let Some(marked_at) = self.marks().await?.own_time else { return Ok(false) };
+        if self.has_other_columns(&outbox()).await? || self.texts(&[], &readable).await?.is_empty() {
+            return Ok(false);
+        }
+        // With another type, the comparison could run a cast that the table's owner has defined.
+        let is_time = format!(
+            "SELECT 1 FROM pg_attribute WHERE attrelid = {} AND attname = 'created_at' AND atttypid = 'timestamptz'::regtype",
+            outbox().oid()
+        );
+        let older = format!(
+            "SET LOCAL statement_timeout = 0; SELECT FROM public.outbox WHERE created_at < {} LIMIT 1",
+            quote_literal(&marked_at)
+        );
+        Ok(!self.texts(&[], &is_time).await?.is_empty()
+            && self
+                .control
+                .rows_within("look for earlier rows of the outbox", &older, NEXT_ROW_TIMEOUT)
+                .await?
+                .is_empty())
+    }
+
+    /// Stores that the first start of `waljet serve` leaves no row unsent. Rows since a valid marker are its own, so the
+    /// cleanup may remove them.
+    pub async fn note_first_start(&self) -> Result<(), Fault> {
+        let marked_at = if self.is_marked().await? { self.marks().await?.own_time } else { None };
+        let since =
+            format!("least(created_at, {})", marked_at.as_deref().map_or_else(|| "NULL".to_owned(), quote_literal));
+        let sql = format!(
+            "UPDATE waljet.installation SET created_at = {since}, unsent_before = {since}, unsent_to = 0 WHERE slot = {}",
+            quote_literal(&self.slot)
+        );
+        self.control.rows("store when the installation has begun", &sql).await.map(drop)
+    }
+
+    /// Stores which rows of a recreated outbox stay unsent.
+    pub(super) async fn note_unsent_rows(&self) -> Result<(), Fault> {
         // Rows before `since` stay unsent. A table with another layout had another reader, so all of its rows do.
         let since =
             if self.has_other_columns(&outbox()).await? { "now()" } else { &start_of_own_rows(&self.marks().await?) };

@@ -1,7 +1,7 @@
 //! The marker with which a migration records that it has created `public.outbox`.
 //!
 //! The marker is a text with the time, the cluster, the database and the table's sequence. It is stored as a row of
-//! `waljet.outbox_mark`, or else as the comment of the sequence. The first start of `waljet serve` uses it to tell rows
+//! `waljet.outbox_mark`, or else as the comment of the sequence. `waljet init` and `waljet serve` use it to tell rows
 //! that were written here from rows that came with a dump.
 
 use waljet_fault::Fault;

@@ -68,6 +68,10 @@ pub struct ProvisionOptions {
     pub dead_letters: bool,
     /// Whether to create the slot, or the first checkpoint of a polling relay. A backfill creates it itself.
     pub create_slot: bool,
+    /// Whether the printed plan creates the slot or the first checkpoint only if the outbox tables are empty.
+    pub only_if_empty: bool,
+    /// Whether to create only the tables, so that the source can be chosen later.
+    pub tables_only: bool,
     /// The outbox tables, if they are polled. In that case, there is neither a publication nor a slot.
     pub polled: Option<Vec<PolledTable>>,
     /// Whether polled tables get their index. Small ones work without it.
@@ -115,6 +119,8 @@ impl ProvisionOptions {
             checkpoint: true,
             dead_letters: true,
             create_slot: true,
+            only_if_empty: false,
+            tables_only: false,
             polled: None,
             index: true,
             last_stored: None,
@@ -202,6 +208,15 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
     if options.checkpoint || options.dead_letters || options.message_prefix.is_some() {
         add(StepKind::Upgrades, "version of the relay's tables".to_owned(), own_tables_sql(RELAY.sql));
     }
+    if options.tables_only {
+        return plan;
+    }
+    let is_empty = |table: &ProvisionTable| format!("NOT EXISTS (SELECT FROM {})", table.name.quoted());
+    let (mut note, mut guard) = ("", String::new());
+    if options.only_if_empty && !options.tables.is_empty() {
+        note = "-- This would skip existing rows, so it does nothing if there are any. Run waljet init in that case.\n";
+        guard = format!(" WHERE {}", options.tables.iter().map(is_empty).collect::<Vec<_>>().join(" AND "));
+    }
     if let Some(tables) = &options.polled {
         let made = if options.index { "index, trigger" } else { "trigger" };
         for (index, table) in tables.iter().enumerate() {
@@ -210,7 +225,7 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
         }
         if options.create_slot {
             let name = &options.slot;
-            let sql = objects::start_sql(name, tables, options.last_stored.is_some());
+            let sql = format!("{note}{}", objects::start_sql(name, tables, options.last_stored.is_some(), &guard));
             add(StepKind::FirstCheckpoint, format!("checkpoint {name}"), sql);
         }
         return plan;
@@ -223,7 +238,7 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
     );
     add(StepKind::Publication, format!("publication {}", options.publication), sql);
     if options.create_slot {
-        let sql = slot::create_statement(&options.slot, options.failover) + ";";
+        let sql = format!("{note}{}{guard};", slot::create_statement(&options.slot, options.failover));
         add(StepKind::Slot, format!("slot {}", options.slot), sql);
     }
     plan

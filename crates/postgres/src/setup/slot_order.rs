@@ -29,6 +29,7 @@ pub(crate) fn own_comment(slot: &str) -> String {
     )
 }
 
-fn comment(slot: &str) -> String {
+/// Returns the comment, as an SQL literal.
+pub(crate) fn comment(slot: &str) -> String {
     quote_literal(&format!("Created by waljet before replication slot {slot}"))
 }

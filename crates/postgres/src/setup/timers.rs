@@ -27,23 +27,6 @@ pub async fn init_timers(connect: &ConnectOptions) -> Result<StepResult, Fault> 
     Box::pin(init_part(connect, TIMERS, WHAT, &[])).await
 }
 
-/// Returns the roles that were granted `INSERT` on the outbox, and may not set timers.
-///
-/// # Errors
-///
-/// Any fault of the connection.
-pub async fn producers_without_timers(connect: &ConnectOptions, outbox: &TableName) -> Result<Vec<String>, Fault> {
-    let sql = format!(
-        "SELECT DISTINCT rolname FROM pg_class c, aclexplode(relacl) a JOIN pg_roles r ON r.oid = a.grantee \
-         WHERE c.oid = {} AND privilege_type = 'INSERT' AND rolcanlogin \
-         AND NOT has_table_privilege(r.oid, {}, 'DELETE') ORDER BY 1",
-        outbox.oid(),
-        TableName::timers().oid()
-    );
-    let rows = connect.rows(&format!("read the privileges on {outbox}"), &sql).await?;
-    Ok(rows.iter().map(|row| text(row, "rolname").to_owned()).collect())
-}
-
 /// Returns whether a policy of row-level security limits the rows that a role may insert into the outbox. Such a role
 /// could bypass the policy with a timer, because it is the relay that inserts a timer's row.
 ///

@@ -39,8 +39,10 @@ impl Timers {
     /// Decides from the catalog what the relay does with the timers. The table of timers need not exist.
     pub async fn plan(&self) -> Result<TimerPlan, Fault> {
         let (role, database) = (self.options.connect.user(), self.options.connect.dbname());
-        let init =
-            hint!("as the owner of schema waljet: {}", command(format!("init {}", shell_option("--grant-to", role))));
+        let init = hint!(
+            "as the owner of schema waljet: {}",
+            command(format!("init --timers {}", shell_option("--grant-to", role)))
+        );
         let blocked = |what: String, hint: Hint| Ok(TimerPlan::Blocked(Fault::new(TIMERS, what).hint(hint)));
         if self.yields().await? {
             return Ok(TimerPlan::Yield);

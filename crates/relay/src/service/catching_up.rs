@@ -6,19 +6,22 @@
 use std::time::Duration;
 
 use tracing::warn;
-use waljet_fault::Fault;
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Action, Fault};
 use waljet_job::{Failure, Reporter, Shutdown};
 use waljet_pipeline::RelayComponent;
+use waljet_pipeline::diagnosis::Authority;
+use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::restore::catch_up::RecoveryOptions;
-use waljet_postgres::CatchUpLock;
 use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
-use waljet_postgres::slot::waits;
+use waljet_postgres::slot::{self, waits};
+use waljet_postgres::{CatchUpLock, SourceOptions};
 
 use super::{RelayService, with_heartbeat};
 use crate::assemble::{CatchingUp, Gap, StatusViews, assemble};
 use crate::catch_up::{self, NewSlot};
-use crate::checkpoint;
 use crate::drive::RunOutcome;
+use crate::{CheckpointStore, checkpoint};
 
 /// The reason that is shown while missing events are looked for.
 const PREPARING: &str = "finding out which events are missing";
@@ -83,11 +86,29 @@ impl RelayService<'_> {
         waits::observe(CatchUpLock::released(&self.config.source), show).await.ok();
     }
 
+    /// Fails for a relay that has never had a position, and seems to have lost it only because its stream has events. A
+    /// catch-up would publish all existing rows, and a setting is no decision about those.
+    async fn require_earlier_position(&self) -> Result<(), Fault> {
+        let SourceOptions { connect, slot: name, .. } = &self.config.source;
+        if self.config.checkpoint.store != CheckpointStore::Postgres
+            || checkpoint::load(self.config).await?.is_some()
+            || slot::show(connect, name).await?.is_some()
+        {
+            return Ok(());
+        }
+        let what =
+            format!("slot {name:?} has neither a position nor a checkpoint, so the existing rows are not published");
+        Err(Fault::acting(CHECKPOINT_MISSING, Action::Gap, what).hint(Init))
+    }
+
     /// Prepares and runs one catch-up, and shows its status through the handle.
     async fn catch_up_once(&self, shutdown: &mut Shutdown, reporter: &dyn Reporter) -> Result<RunOutcome, Failure> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
         views.set_catching_up(CatchingUp { first: Some(PREPARING), ..CatchingUp::default() });
         self.handle.set_current(&views);
+        if self.flags().authority == Authority::Setting {
+            Box::pin(self.require_earlier_position()).await?;
+        }
         let options = RecoveryOptions {
             in_doubt: self.config.in_doubt,
             accepts_move: self.flags().accepts_move,

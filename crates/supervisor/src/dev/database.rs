@@ -10,7 +10,7 @@ use waljet_job::{Failure, Reporter, Shutdown, Silent};
 use waljet_ops::admission::DatabaseStatus;
 use waljet_ops::copy::forget_earlier_copy;
 use waljet_ops::dev_locks::{HeldLocks, Lock};
-use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, InitStep, Roles, StepReporter, Warnings};
+use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, InitStep, Roles, Start, StepReporter, Warnings};
 use waljet_postgres::SqlSession;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::sql::quote_literal;
@@ -126,8 +126,8 @@ impl<'a> DevDatabase<'a> {
             has_sent_rows |= installation.has_other_columns(table).await?;
         }
         let backfill = is_new && !status.is_declared_copy() && !has_sent_rows;
-        let request = InitRequest { backfill, has_sent_rows, without_index: true, ..InitRequest::default() };
-        init::init(config, &request, reporter).await?;
+        let request = InitRequest { backfill, skip_existing: !backfill, without_index: true, ..InitRequest::default() };
+        let start = init::init(config, &request, reporter).await?;
         for database in &config.dispatch.options.databases {
             init::subscribers::check_consumer(database, Some(&source.slot)).await?;
             init::unless_outdated(init::consumer(database, &Roles::default(), reporter).await)?;
@@ -141,6 +141,8 @@ impl<'a> DevDatabase<'a> {
         let identity = self.identity().await?;
         if backfill {
             init::backfill(&config.relay, &request, shutdown, reporter).await?;
+        } else if matches!(start, Start::Publish) {
+            init::publish_existing(&config.relay, &request, shutdown, reporter).await?;
         }
         if is_new {
             host.step(InitStep::Created("the tables of waljet"));

@@ -16,7 +16,7 @@ use waljet_job::{Failure, halt};
 use waljet_ops::admission::{Applicant, admit};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
-use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, Parts, Roles, first_start};
+use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, Parts, Roles, Start, first_start};
 use waljet_ops::repair::AFTER_RESTORE;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING};
 use waljet_postgres::installation::Installation;
@@ -130,29 +130,25 @@ impl SetUp<'_> {
 
         // Create the missing objects. If `dispatch.databases` is set, `add_tables_of_readers` creates the dispatcher's.
         let with = Parts { dispatch: !config.dispatch.names_databases, deliver: false };
-        // Whether the first start publishes the rows that are already in the outbox.
-        let backfill = is_new && Box::pin(first_start::is_due(&config.relay)).await?;
-        let request = InitRequest {
-            backfill,
-            // Suppress the hint to backfill the existing rows: no other process can publish to the built-in store.
-            has_sent_rows: base.own_nats.is_some(),
-            keeps_position: !is_new && polls == config.relay.polls(),
-            with,
-            ..InitRequest::default()
-        };
-        init::init(&config, &request, &ChangesOnlyReporter(*host)).await?;
+        let keeps_position = !is_new && polls == config.relay.polls();
+        let request = InitRequest { waits_for_decision: true, keeps_position, with, ..InitRequest::default() };
+        let start = init::init(&config, &request, &ChangesOnlyReporter(*host)).await?;
+        let is_later = matches!(start, Start::Publish | Start::Undecided(_));
         if base.is_creating.get() && base.own_nats.is_some() && !config.relay.polls() {
             // If the role may not store the first checkpoint, go on: the relay stores one later.
             let stored = database.store_first_checkpoint(&config.relay.source).await;
             stored.or_else(|fault| if fault.action == Action::Retry { Err(fault) } else { Ok(()) })?;
         }
         self.add_tables_of_readers(&config).await?;
-        // Record the installation. A backfill that is due although a record exists resumes an interrupted first start.
-        let is_resumed = backfill && database.record().await?.is_some();
+        // Record the installation. If a record exists before the slot, the first start was interrupted, or has waited.
+        let is_resumed = is_later && database.record().await?.is_some();
         database.store_location(&base.location(), base.is_creating.get() && !is_resumed).await?;
         base.is_creating.set(false);
-        if backfill {
-            Installation::inspect(&config.relay.source).await?.note_unsent_rows().await?;
+        if let Start::Undecided(question) = start {
+            return Err(question.into());
+        }
+        if is_later && first_start::has_own_outbox(&config.relay) {
+            Installation::inspect(&config.relay.source).await?.note_first_start().await?;
         }
         if (is_new || switches_to_polling) && !base.is_given("postgres.source") {
             log_source_choice(&source);
@@ -160,7 +156,7 @@ impl SetUp<'_> {
         let created_at = database.record().await?.and_then(|record| record.created_at);
         let fence = if base.own_nats.is_some() { Some(database.fence().await?) } else { None };
         let prepared = self.prepare(&config, Installed { polls, created_at, fence, ..Installed::default() }).await?;
-        if backfill {
+        if is_later {
             Box::pin(first_start::begin(&prepared.config.relay, &ChangesOnlyReporter(*host))).await?;
         }
         Ok(prepared)

@@ -6,7 +6,7 @@ use waljet_config::{Config, Inputs, typed_database};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_job::{Exit, Failure, Reporter};
 use waljet_ops::admission;
-use waljet_ops::init::{self, InitRequest, Roles, first_start};
+use waljet_ops::init::{self, InitRequest, Roles, Start, first_start};
 use waljet_ops::servers::Choice;
 use waljet_ops::slot::reporting_waits;
 use waljet_ops::targets::exempt_targets;
@@ -42,6 +42,14 @@ pub(crate) struct Init {
     /// published, not even by a repair
     #[arg(long = "where", value_name = "CONDITION", requires = "backfill", conflicts_with_all = ["print", "deliver", "consumer"])]
     condition: Option<String>,
+    /// Never publish the rows that are already in the outbox table. A table with rows needs this flag or `--backfill`,
+    /// unless they were all written since `waljet schema outbox` created it
+    #[arg(long, conflicts_with_all = ["backfill", "deliver", "consumer", "tables_only"])]
+    skip_existing: bool,
+    /// Grant the `--grant-to` and `--producer` roles the privileges for timers. This is the default with
+    /// `outbox.timers = true`
+    #[arg(long, conflicts_with_all = ["deliver", "consumer", "tables_only"])]
+    timers: bool,
     /// Set up these `waljet run --with` components too, and grant their privileges to the `--grant-to` role. The
     /// `--producer` role can then run workers (with `dispatch`) and manage webhook targets (with `deliver`). If your
     /// workers use the outbox database, `--with dispatch --producer ROLE` is all you need
@@ -61,7 +69,7 @@ pub(crate) struct Init {
     /// `--deliver`, grant the privileges of a consumer or of the deliverer instead
     #[arg(long, value_name = "ROLE")]
     grant_to: Option<String>,
-    /// Allow this role, typically your service's, to insert events and set timers. If the command also sets up webhooks
+    /// Allow this role, typically your service's, to insert events. If the command also sets up webhooks
     /// (see `--deliver`), the role can manage webhook targets too
     #[arg(long, value_name = "ROLE")]
     producer: Option<String>,
@@ -86,13 +94,15 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         return consumer(global, args, &roles).map(|()| Exit::Done);
     }
     let choice = read_quietly(inputs(global, args))?;
-    let Init { partitioned, failover, backfill, .. } = *args;
+    let Init { partitioned, failover, backfill, skip_existing, timers, .. } = *args;
     let (condition, with) = (args.condition.clone(), CompanionPart::all(&args.with));
     let mut request = InitRequest {
         partitioned,
         failover,
         backfill,
         condition,
+        skip_existing,
+        timers,
         is_command: true,
         with,
         roles,
@@ -117,7 +127,8 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         (false, false) => {
             if let Some(config) = block_on(reporting_waits(terminal, relay(global, choice, &mut request)))? {
                 return until_stopped(async |shutdown| {
-                    reporting_waits(terminal, init::backfill(&config.relay, &request, shutdown, terminal)).await
+                    let publish = if request.backfill { init::backfill } else { init::publish_existing };
+                    reporting_waits(terminal, publish(&config.relay, &request, shutdown, terminal)).await
                 });
             }
         }
@@ -127,10 +138,13 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
 
 /// Upgrades the schema, and sets up the relay. Returns the configuration if a backfill has to follow.
 async fn relay(global: &Global, choice: Choice, request: &mut InitRequest) -> Result<Option<Config>, Failure> {
-    let (terminal, needs_nats) = (&global.terminal(), request.backfill || choice.names_nats());
+    let (terminal, names_nats) = (&global.terminal(), choice.names_nats());
     Box::pin(init::upgrade_own_database(&choice.config, terminal)).await?;
     let config = Box::pin(resolve_own_database(global, choice)).await?;
     list_exempt_targets(global, &config).await;
+    if (!names_nats || config.relay.has_own_broker) && init::record_for_serve(&config, request, terminal).await? {
+        return Ok(None);
+    }
     // The first start of `waljet serve` may have left existing rows unpublished. A backfill without `--where` then
     // publishes only those, and nothing else needs to be set up.
     let backfills_all = request.backfill && request.condition.is_none();
@@ -138,12 +152,13 @@ async fn relay(global: &Global, choice: Choice, request: &mut InitRequest) -> Re
         return Ok(None);
     }
     // If the installation uses the built-in NATS server of `waljet serve`, that process creates the stream.
-    request.without_stream = !needs_nats && Box::pin(init::is_stream_built_in(&config.relay)).await;
+    request.without_stream =
+        !request.backfill && !names_nats && Box::pin(init::is_stream_built_in(&config.relay)).await;
     // A gap must not fail a deployment, whose relay may be about to repair it.
     request.keeps_position =
         request.without_stream || !request.backfill && Box::pin(init::has_invalidated_slot(&config.relay)).await;
-    init::init(&config, request, terminal).await?;
-    Ok(request.backfill.then_some(config))
+    let start = init::init(&config, request, terminal).await?;
+    Ok((request.backfill || matches!(start, Start::Publish)).then_some(config))
 }
 
 async fn list_exempt_targets(global: &Global, config: &Config) {

@@ -68,6 +68,7 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             return global.print(block_on(slot::show(relay, all, sample))?, json, format_slots);
         }
         Command::Create { failover, json } => {
+            block_on(waljet_ops::init::check_before_slot(relay))?;
             let created =
                 slot::create(relay, if failover { Failover::On } else { Failover::Off }, DEFAULT_CREATE_TIMEOUT);
             return global.print(block_on(slot::reporting_waits(&global.terminal(), created))?, json, format_one_slot);

@@ -162,7 +162,7 @@ async fn a_forgotten_backfill_can_follow_the_first_run() -> Result<()> {
         let mut rig = team(FOR_POLLING).await?;
         rig.set("postgres.source", source)?;
         write(&rig, 3..=4).await?;
-        rig.init().await?;
+        done(&rig, &super::SKIP).await?;
         write(&rig, 1..=2).await?;
         run_for_a_moment(&mut rig).await?;
         done(&rig, &["verify"]).await?;

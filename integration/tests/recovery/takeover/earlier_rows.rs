@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{LIMIT, fails, keep_streams, remedy, repair, run_cli, sql_on, take_streams_back, until_true};
 
 use super::{
-    BACKFILL, FOR_POLLING, done, expire, forecast, has_published, lose_slot, run_for_a_moment, team, until_confirmed,
-    write, write_sent,
+    BACKFILL, FOR_POLLING, SKIP, done, expire, forecast, has_published, lose_slot, run_for_a_moment, team,
+    until_confirmed, write, write_sent,
 };
 
 const NO_JOURNAL: (&str, &str) = ("checkpoint.journal", "false");
@@ -15,10 +15,10 @@ const JOURNAL: (&str, &str) = ("checkpoint.journal", "true");
 async fn repairs_only_new_rows(before: &str, (key, value): (&str, &str), after: &str) -> Result<()> {
     let mut rig = team(before).await?;
     rig.set_raw(key, value)?;
-    rig.init().await?;
+    done(&rig, &SKIP).await?;
     write(&rig, 1..=3).await?;
     // The second one must not take the rows in the slot for earlier ones.
-    ensure!(done(&rig, &["init"]).await?.contains("record of 20 earlier rows"));
+    ensure!(done(&rig, &SKIP).await?.contains("record of 20 earlier rows"));
     run_for_a_moment(&mut rig).await?;
     done(&rig, &["verify"]).await?;
     lose_slot(&rig).await?;
@@ -79,7 +79,7 @@ async fn a_superuser_records_the_rows_for_a_relay_whose_checkpoint_is_in_nats() 
     )
     .await?;
     rig.set("checkpoint.store", "nats")?;
-    done(&rig, &["init", "--grant-to", "relay"]).await?;
+    done(&rig, &["init", "--skip-existing", "--grant-to", "relay"]).await?;
     rig.set("postgres.url", &crate::workers::url(&rig, "relay"))?;
     sql_on(&rig, "REVOKE ALL ON waljet.earlier_rows FROM relay").await?;
     sql_on(&rig, &remedy(&rig, "with this role, recovering events from the table").await?).await?;
@@ -91,13 +91,13 @@ async fn a_superuser_records_the_rows_for_a_relay_whose_checkpoint_is_in_nats() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_backfill_keeps_the_record_and_init_says_if_it_makes_none() -> Result<()> {
+async fn a_refused_backfill_keeps_the_record_and_another_slot_needs_its_own_answer() -> Result<()> {
     let mut rig = team("").await?;
-    rig.init().await?;
+    done(&rig, &SKIP).await?;
     write(&rig, 1..=3).await?;
     run_for_a_moment(&mut rig).await?;
     lose_slot(&rig).await?;
-    ensure!(done(&rig, &["init", "--slot", "other"]).await?.contains("the existing rows are not recorded"));
+    fails(&rig, &["init", "--slot", "other"], 2, "existing-rows").await?;
     expire(&rig).await?;
     fails(&rig, &["init", "--backfill"], 4, "catch-up-blind").await?;
     until_true(&rig, "SELECT sum(cardinality(hashes)) = 20 FROM waljet.earlier_rows").await
@@ -107,7 +107,9 @@ async fn a_refused_backfill_keeps_the_record_and_init_says_if_it_makes_none() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_record_a_new_column_keeps_the_limit_of_the_time() -> Result<()> {
     let mut rig = team("").await?;
-    rig.up().await?;
+    done(&rig, &SKIP).await?;
+    rig.start_relay()?;
+    rig.ready().await?;
     write(&rig, 1..=3).await?;
     until_true(&rig, "SELECT count(*) > 0 FROM waljet.journal WHERE boundary::text LIKE '%time%'").await?;
     until_confirmed(&rig).await?;

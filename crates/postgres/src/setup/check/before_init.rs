@@ -2,8 +2,7 @@
 //!
 //! They cover the server and the slot (or, for a relay that polls the table, the conditions for polling), the outbox
 //! tables, the publication, and whether the role may create the objects and grant the privileges. All problems are
-//! collected, so that the user can fix them at once. A new slot sends only later commits, so the rows that already
-//! exist are counted, too.
+//! collected, so that the user can fix them at once.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::hint::command;
@@ -12,8 +11,8 @@ use waljet_fault::{Check, Fault, Finding, Hint, hint, shell_word};
 use super::{POLL_INSTEAD, server, slot as slot_checks, why_no_slot};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
-use crate::connect::row::{flag, text};
-use crate::error::{PRIVILEGE, protocol};
+use crate::connect::row::flag;
+use crate::error::PRIVILEGE;
 use crate::options::{SourceOptions, TableName};
 use crate::setup::findings::fault_of;
 use crate::setup::grant::{Grant, RoleKind};
@@ -27,9 +26,6 @@ use crate::sql::quote_literal;
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
 
-/// Rows of a table are counted up to this.
-pub const MANY_ROWS: u64 = 100_000;
-
 /// A role that gets privileges from `waljet init`.
 #[derive(Clone, Debug)]
 pub struct Grantee<'a> {
@@ -41,18 +37,8 @@ pub struct Grantee<'a> {
     pub grants: Vec<Grant>,
 }
 
-/// Rows that a new slot will not send, because they were committed before it.
-#[derive(Debug)]
-pub struct ExistingRows {
-    /// The table that contains the rows.
-    pub table: TableName,
-    /// The number of rows, up to [`MANY_ROWS`], or why they could not be counted.
-    pub count: Result<u64, Fault>,
-}
-
-/// Checks whether [`init`](crate::init) and the grants can succeed, and changes nothing. If the slot does not exist
-/// yet, returns the tables that have rows or may have some. `flags` are those with which a superuser should repeat the
-/// command, quoted for a shell.
+/// Checks whether [`init`](crate::init) and the grants can succeed, and changes nothing. `flags` are those with
+/// which a superuser should repeat the command, quoted for a shell.
 ///
 /// # Errors
 ///
@@ -61,25 +47,25 @@ pub fn check_init<'a>(
     options: &'a ProvisionOptions,
     grantees: &'a [Grantee<'a>],
     flags: &'a str,
-) -> BoxFuture<'a, Result<Vec<ExistingRows>, Vec<Fault>>> {
+) -> BoxFuture<'a, Result<(), Vec<Fault>>> {
     Box::pin(async move {
         let mut faults = Vec::new();
         match collect_faults(options, grantees, flags, &mut faults).await {
-            Ok(rows) if faults.is_empty() => return Ok(rows),
-            Ok(_) => {}
+            Ok(()) if faults.is_empty() => return Ok(()),
+            Ok(()) => {}
             Err(fault) => faults.push(fault),
         }
         Err(faults)
     })
 }
 
-/// Adds all problems to `faults`, and returns the existing rows. Fails only if the checks cannot continue.
+/// Adds all problems to `faults`. Fails only if the checks cannot continue.
 async fn collect_faults(
     options: &ProvisionOptions,
     grantees: &[Grantee<'_>],
     flags: &str,
     faults: &mut Vec<Fault>,
-) -> Result<Vec<ExistingRows>, Fault> {
+) -> Result<(), Fault> {
     slot::validate_name(&options.slot)?;
     let control = options.connect.acquire().await?;
     if control.standby {
@@ -87,8 +73,6 @@ async fn collect_faults(
     }
     let (source, polls) = (options.source(), options.polled.is_some());
     let has_slot = !polls && check_slot(&control, &source, faults).await?;
-    // A relay without a slot is new. Whether a polling relay is new is only known later, so assume that it is.
-    let starts_new_relay = !has_slot && options.create_slot;
     if polls {
         fault_of(server::version(&control)).map_or(Ok(()), Err)?;
     }
@@ -116,26 +100,16 @@ async fn collect_faults(
         }
     }
 
-    if starts_new_relay && !polls && faults.is_empty() {
+    if !has_slot && !polls && faults.is_empty() {
         // If inserts are redirected to child tables, a new slot would send none of the events.
         let routed = Box::pin(ChildTables::routed(&control, &source)).await?;
         faults.extend(routed.map(|fault| fault.hint(format!("use declarative partitions instead; {POLL_INSTEAD}"))));
     }
 
-    let mut rows = Vec::new();
-    // Count only if there is no fault: an unsuitable relation may be a view, and querying it runs its owner's code.
-    if starts_new_relay && faults.is_empty() {
-        for (table, _) in tables.iter().filter(|(_, exists)| *exists) {
-            match count(&control, &table.name).await {
-                Ok(0) => {}
-                count => rows.push(ExistingRows { table: table.name.clone(), count }),
-            }
-        }
-    }
-    if faults.is_empty() && rows.iter().all(|rows| rows.count.is_ok()) {
+    if faults.is_empty() {
         control.keep_open();
     }
-    Ok(rows)
+    Ok(())
 }
 
 /// Adds why the slot cannot be created or used. Returns whether it exists.
@@ -178,13 +152,6 @@ fn unsuitable_table_fault(table: &ProvisionTable, state: &Membership) -> Option<
         (None, None) => state.table_fault(&table.name).map(|fault| fault.hint(OTHER_PROGRAM)),
         (Some(_), _) => state.table_fault(&table.name),
     }
-}
-
-/// Counts the rows of a table, up to [`MANY_ROWS`].
-async fn count(control: &ControlConnection, table: &TableName) -> Result<u64, Fault> {
-    let sql = format!("SELECT count(*) AS rows FROM (SELECT FROM {} LIMIT {MANY_ROWS}) AS some_rows", table.quoted());
-    let row = control.row(&format!("count the rows of {table}"), &sql).await?;
-    text(&row, "rows").parse().map_err(|_| protocol(format_args!("it sent no number for the rows of {table}")))
 }
 
 /// Returns a fault that lists the missing objects that the role may not create. `tables` has each outbox table with

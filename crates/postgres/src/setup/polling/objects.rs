@@ -159,13 +159,14 @@ pub(crate) fn table_array(tables: &[PolledTable]) -> String {
     format!("ARRAY[{}]::regclass[]", oids.join(", "))
 }
 
-/// Returns the statement that stores the first checkpoint, unless there is one. It returns a row if it did.
+/// Returns the statement that stores the first checkpoint, unless there is one. It returns a row if it did. `guard`
+/// is empty, or a `WHERE` clause with a further condition.
 ///
 /// - `beginning` is the current snapshot and WAL position. It is empty if a slot or the stream shows that a relay ran
 ///   before, because rows may have been committed since that relay stopped.
 /// - `started` inserts the checkpoint. Without a `beginning`, the checkpoint records a gap: events may be missing.
 /// - `left_over` deletes the rounds of an earlier checkpoint with the same name.
-pub(crate) fn start_sql(name: &str, tables: &[PolledTable], stream_has_events: bool) -> String {
+pub(crate) fn start_sql(name: &str, tables: &[PolledTable], stream_has_events: bool, guard: &str) -> String {
     let (name, tables) = (quote_literal(name), table_array(tables));
     format!(
         "WITH beginning AS (\n    \
@@ -177,7 +178,7 @@ pub(crate) fn start_sql(name: &str, tables: &[PolledTable], stream_has_events: b
          SELECT {name}, {SYSTEM_ID},\n        {TIMELINE}, '{POLLED}', snapshot, coalesce(lsn, '0/0'), \
          lsn,\n        {tables},\n        \
          CASE WHEN lsn IS NULL THEN 'a slot or the stream shows that a relay ran before this checkpoint was created \
-         [{POLL_START}]' END\n    FROM (SELECT) one LEFT JOIN beginning ON true ON CONFLICT DO NOTHING RETURNING slot\n\
+         [{POLL_START}]' END\n    FROM (SELECT) one LEFT JOIN beginning ON true{guard} ON CONFLICT DO NOTHING RETURNING slot\n\
          ), left_over AS (DELETE FROM {ROUND_TABLE} WHERE slot IN (TABLE started))\nTABLE started;"
     )
 }
