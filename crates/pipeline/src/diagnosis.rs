@@ -26,7 +26,7 @@ pub use self::facts::{Fact, Facts, HoleFacts, Restoration, ServerFacts, Settings
 pub use self::gap::other_cluster;
 pub use self::incidents::{Diagnosis, Verdict, check_polling, check_resume, diagnose};
 pub(crate) use self::incidents::{check_recorded, check_tail, polling_snapshot};
-pub use self::plan::{Authority, Flags, Plan, Step, plan};
+pub use self::plan::{Authority, Flags, Plan, Step, plan, would_repeat};
 pub use self::stored_gap::{Cause, StoredGap, pending_gap};
 pub(crate) use self::stream_mark::stream_went_back;
 pub use self::stream_mark::{StoredEvent, StreamMark, StreamSample};

@@ -8,12 +8,13 @@ use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 use waljet_integration::{
-    LIMIT, broker, edit_stream, keep_streams, newest, run_cli, slot_free, sql_on, take_streams_back, until_true,
+    LIMIT, broker, edit_stream, insert, keep_streams, newest, run_cli, slot_free, sql_on, take_streams_back, until_true,
 };
-use waljet_testbed::{Rig, STREAM, wait_for};
+use waljet_testbed::{Pair, Rig, STREAM, wait_for};
 
 use super::durables::until_recorded;
 use super::team_stream::{Mode, commit, content, pay, publish, team_stream, until_confirmed};
+use crate::common::permissions::with_user_on;
 
 /// Declares a consumer, as its service does at each start.
 async fn declare(rig: &Rig, name: &str, filter: &str) -> Result<PullConsumer> {
@@ -116,6 +117,27 @@ async fn a_connected_subscriber_continues_with_its_first_unacknowledged_event() 
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_that_may_not_position_a_consumer_stops_before_it_refills_the_stream() -> Result<()> {
+    let mut rig = with_user_on(&Pair::newest()?, "publish: { deny: [\"$JS.API.CONSUMER.RESET.>\"] }").await?;
+    rig.start_relay()?;
+    insert(&rig, 1..=2).await?;
+    receive(&declare(&rig, "billing", "outbox.>").await?, 2).await?;
+    let backup = keep_streams(&rig).await?;
+    insert(&rig, 3..=4).await?;
+    let billing = declare(&rig, "billing", "outbox.>").await?;
+    receive(&billing, 2).await?;
+    until_position_is_recorded(&rig, &billing).await?;
+    stop(&mut rig).await?;
+    take_streams_back(&rig, &backup).await?;
+
+    rig.start_relay()?;
+    assert_eq!(rig.relay()?.wait(LIMIT)?.code(), Some(4));
+    ensure!(rig.log().contains("consumer \"billing\" cannot be positioned"), "{}", rig.log());
+    assert_eq!(declare(&rig, "billing", "outbox.>").await?.cached_info().num_pending, 0);
+    repair_ends_with(&rig, 3).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

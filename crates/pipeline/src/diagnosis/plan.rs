@@ -143,20 +143,27 @@ fn for_holes(holes: HoleFacts, diagnosis: &Diagnosis, needs_table: bool, flags: 
 
 /// Returns why the lost events must not be published in the way that is possible now.
 fn refusal(restoration: &Restoration, flags: Flags) -> Option<Fault> {
-    let what = match (flags.authority, &restoration.unpositioned[..]) {
-        (Authority::Nobody | Authority::Setting, [first, others @ ..]) => {
-            let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-            format!(
-                "the lost events are not published again: durable consumer {first:?}{others} cannot be positioned, and \
-                 would receive acknowledged events a second time"
-            )
-        }
+    match (flags.authority, &restoration.unpositioned[..]) {
+        (Authority::Nobody | Authority::Setting, [first, others @ ..]) => Some(would_repeat(first, others.len())),
         _ if flags.keeps_sequences && !restoration.keeps_sequences => {
-            "the lost events can no longer get their old sequences, as the plan of this repair said".to_owned()
+            Some(refused("the lost events can no longer get their old sequences, as the plan of this repair said"))
         }
-        _ => return None,
-    };
+        _ => None,
+    }
+}
+
+/// Returns the fault at which a relay stops if it cannot position a durable `consumer`, and a number of `others`.
+#[must_use]
+pub fn would_repeat(consumer: &str, others: usize) -> Fault {
+    let others = if others == 0 { String::new() } else { format!(" and {others} more") };
+    refused(&format!(
+        "the lost events are not published again: durable consumer {consumer:?}{others} cannot be positioned, and would \
+         receive acknowledged events a second time"
+    ))
+}
+
+fn refused(what: &str) -> Fault {
     let hint =
         hint!("stop the consuming services; this shows what a repair does to each consumer: {}", command("repair"));
-    Some(Fault::new(REFILL_REFUSED, what).hint(hint))
+    Fault::new(REFILL_REFUSED, what).hint(hint)
 }

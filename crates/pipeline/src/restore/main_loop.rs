@@ -177,8 +177,8 @@ impl<R: Relay> Repair<'_, R> {
                     self.relay.stand_by(Step::Refill, &fault).await?;
                     return Ok(AfterRefill::Ended(Outcome::ByAnotherProcess));
                 }
-                // Only the operator can say which events are lost.
-                Err(fault) if fault.code == CATCH_UP_BLIND => return Ok(stop(Some(fault))),
+                // Only the operator can say which events are lost, or let a consumer repeat some.
+                Err(fault) if [CATCH_UP_BLIND, REFILL_REFUSED].contains(&fault.code) => return Ok(stop(Some(fault))),
                 Err(fault) if fault.action != Action::Retry => {
                     let what = format!("stream {:?} could not be refilled", self.options.stream);
                     Some(Fault::new(REFILL_REFUSED, what).with_advice(fault.advice.clone()).cause(fault))

@@ -13,6 +13,7 @@ use waljet_fault::{Fault, Hint};
 use waljet_jetstream::error::{PERMISSION, RESOURCES, STREAM_FULL};
 use waljet_jetstream::{ConsumerReport, PARKED, RecordedConsumer};
 use waljet_job::now;
+use waljet_pipeline::diagnosis::would_repeat;
 use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::{Originals, StreamState};
 use waljet_pipeline::restore::{
@@ -104,6 +105,16 @@ impl<'a> ConsumerRestore<'a> {
             rest = later;
         }
         Ok(())
+    }
+
+    /// Returns why no event may be published again without an operator: NATS has refused to position a consumer, which
+    /// no plan can foresee.
+    pub(crate) fn refusal(&self) -> Option<Fault> {
+        let Survey { record, loss, .. } = &self.survey;
+        let needs_position =
+            |name: &str| place(&self.survey.facts(name, &record.consumers[name]), loss) != Placement::AsItIs;
+        let (name, why) = self.failures.iter().find(|(name, _)| needs_position(name))?;
+        Some(would_repeat(name, 0).cause(why.clone()))
     }
 
     async fn position_one(&self, name: &str, lost: &RecordedConsumer) -> Result<Step, Fault> {

@@ -11,6 +11,7 @@ use tracing::warn;
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, JetStreamSink, ModeChoice, PublisherOptions, StreamOfJournal};
 use waljet_job::now;
+use waljet_pipeline::diagnosis::Authority;
 use waljet_pipeline::error::{REFILL, SLOT_ACTIVE};
 use waljet_pipeline::journal::{Head, JournaledStream, StreamState};
 use waljet_pipeline::restore::{
@@ -37,12 +38,18 @@ use crate::{RelayOptions, checkpoint, durables};
 /// A fault of a server, or [`SLOT_ACTIVE`] if another relay repairs the stream, or has done so.
 pub(crate) async fn refill(
     config: &RelayOptions,
-    (policy, may_republish): (RefillPolicy, bool),
+    (authority, may_republish): (Authority, bool),
     process: &ProcessState,
     on_progress: &mut (dyn FnMut(RefillProgress) + Send),
 ) -> Result<Result<(), RefillBlockReason>, Fault> {
     let Some(journal) = table(config, None) else { return Ok(Err(RefillBlockReason::NoJournal)) };
     let Some(head) = usable_head(&journal).await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
+    let policy = match authority {
+        _ if config.has_own_broker => RefillPolicy::OwnBroker,
+        Authority::Nobody => RefillPolicy::None,
+        _ => RefillPolicy::Given,
+    };
+    let may_repeat = config.has_own_broker || matches!(authority, Authority::Repair | Authority::Operator);
     let owner = Box::pin(RecoveryLock::acquire(config)).await?;
     let repair = async {
         let Some(stored) = checkpoint::load(config).await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
@@ -55,7 +62,8 @@ pub(crate) async fn refill(
             ));
         }
         let broker = NatsStreamView::new(config, owner.claim());
-        let attempt = Attempt { config, policy, process, journal: &journal, broker: &broker, stored: &stored };
+        let attempt =
+            Attempt { config, policy, may_repeat, process, journal: &journal, broker: &broker, stored: &stored };
         let repaired = match Box::pin(attempt.at_old_sequences(&head, on_progress)).await? {
             Err(block_reason) if may_republish && block_reason.allows_new_sequences() => {
                 Box::pin(attempt.at_new_sequences(block_reason, on_progress)).await?
@@ -95,6 +103,8 @@ fn is_replaced(checkpoint: &Checkpoint, stream: &StreamState) -> bool {
 struct Attempt<'a, B> {
     config: &'a RelayOptions,
     policy: RefillPolicy,
+    /// Whether the attempt continues if NATS refuses to position a consumer.
+    may_repeat: bool,
     process: &'a ProcessState,
     journal: &'a JournalTable,
     broker: &'a B,
@@ -112,7 +122,7 @@ impl<B: BrokerView> Attempt<'_, B> {
         let record = durables::recorded_if_any(config).await?;
         let mut consumers = Box::pin(self.consumers_to_position(head)).await?;
         if let Some(consumers) = consumers.as_mut().filter(|all| all.sequences() != Sequences::Unknown) {
-            Box::pin(consumers.position()).await?;
+            Box::pin(self.position(consumers)).await?;
         }
         let positioned_at = now();
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
@@ -155,6 +165,14 @@ impl<B: BrokerView> Attempt<'_, B> {
         Ok(refilled?.map(|without_row| self.process.restored().without_row += without_row))
     }
 
+    /// Positions the consumers before the first event is stored.
+    async fn position(&self, consumers: &mut ConsumerRestore<'_>) -> Result<(), Fault> {
+        consumers.position().await?;
+        let Some(refusal) = consumers.refusal().filter(|_| !self.may_repeat) else { return Ok(()) };
+        consumers.release().await?;
+        Err(refusal)
+    }
+
     /// Returns the consumers that must be in place before a refill.
     async fn consumers_to_position(&self, head: &Head) -> Result<Option<ConsumerRestore<'_>>, Fault> {
         let stream = StreamOfJournal::connect(&self.config.nats, &self.config.stream).await?;
@@ -179,7 +197,7 @@ impl<B: BrokerView> Attempt<'_, B> {
             consumers = ConsumerRestore::prepare(config, false).await?;
         }
         if let Some(consumers) = &mut consumers {
-            Box::pin(consumers.position()).await?;
+            Box::pin(self.position(consumers)).await?;
             Box::pin(consumers.rewind_others()).await?;
         }
         let lane = PublisherOptions { mode: ModeChoice::Serial, ..config.lane };

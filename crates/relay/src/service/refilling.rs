@@ -4,9 +4,7 @@ use tracing::info;
 use waljet_job::Reporter;
 use waljet_pipeline::RelayComponent;
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::restore::Refilled;
-use waljet_pipeline::restore::catch_up::Policy;
-use waljet_pipeline::restore::{RefillPolicy, RefillProgress};
+use waljet_pipeline::restore::{RefillProgress, Refilled};
 
 use super::RelayService;
 use crate::assemble::{Refilling, StatusViews};
@@ -31,11 +29,6 @@ impl RelayService<'_> {
             progress_bar.get_or_insert_with(begin).show(progress.done, progress.total);
             views.set_refilling(Refilling { progress, ..Refilling::default() });
         };
-        let refill_policy = match self.flags().policy() {
-            _ if self.config.has_own_broker => RefillPolicy::OwnBroker,
-            Policy::Any => RefillPolicy::Given,
-            Policy::Publication => RefillPolicy::None,
-        };
-        refill(self.config, (refill_policy, may_republish), &self.process, &mut show).await
+        refill(self.config, (self.flags().authority, may_republish), &self.process, &mut show).await
     }
 }
