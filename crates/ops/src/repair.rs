@@ -125,9 +125,9 @@ pub struct Repair {
     /// Whether a refill is pending, so that the gaps of consumers and webhooks cannot be assessed yet.
     #[serde(skip)]
     pub awaits_refill: bool,
-    /// Whether the plan says that the lost events get their old sequences. The steps must then do just that.
+    /// What the plan says about the lost events of the stream.
     #[serde(skip)]
-    pub keeps_sequences: bool,
+    pub announced: Announced,
     /// Whether the lost events are restored at different sequences than before.
     #[serde(skip)]
     uses_new_sequences: bool,
@@ -137,6 +137,15 @@ pub struct Repair {
     /// Whether the stream may have had durable consumers that are not in that record.
     #[serde(skip)]
     loses_consumers: bool,
+}
+
+/// What a plan says about the lost events of a stream. The steps must do just that.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Announced {
+    /// Whether they get their old sequences.
+    pub keeps_sequences: bool,
+    /// Whether they are left to a replay, because the stream also removes consumed messages.
+    pub needs_replay: bool,
 }
 
 /// What the steps of a repair delete, or cannot bring back. Scripts rely on the serialized names.

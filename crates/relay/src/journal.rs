@@ -40,6 +40,7 @@ pub use self::expiry::Expiry;
 pub use self::loss::{Restore, floor, foreign_messages, how_to_restore, is_stream_replaced};
 pub(crate) use self::loss::{count_lost_events, detect_lost_tail};
 pub(crate) use self::originals::OriginalMessages;
+pub use self::refill::accept_lost_messages;
 use self::retained::RetainedWal;
 pub(crate) use self::rows::Tables;
 pub use self::spare::{Filled, StandbyStream};

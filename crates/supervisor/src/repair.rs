@@ -11,9 +11,9 @@ use waljet_config::{Config, Inputs};
 use waljet_fault::{Action, Fault, Remedy, hint};
 use waljet_job::{Failure, Job, Shutdown};
 use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, StepReporter};
-use waljet_ops::repair::{self, Losses, Repair, RepairRequest, StepKind};
+use waljet_ops::repair::{self, Announced, Losses, Repair, RepairRequest, StepKind};
 use waljet_ops::{Effect, OperationOutcome};
-use waljet_pipeline::error::{NOT_DRAINED, OTHER_CLUSTER};
+use waljet_pipeline::error::{CATCH_UP_BLIND, NOT_DRAINED, OTHER_CLUSTER};
 use waljet_postgres::RepairLock;
 use waljet_postgres::installation::Installation;
 use waljet_relay::service::{self, OnGap};
@@ -88,7 +88,7 @@ impl RepairCommand<'_> {
         for copier in &plan.copiers {
             self.reporter.warn(&hint!("the refill may repeat events for {copier}"));
         }
-        let (count, keeps_sequences, losses) = (plan.steps.len(), plan.keeps_sequences, &mut plan.losses);
+        let (count, announced, losses) = (plan.steps.len(), plan.announced, &mut plan.losses);
         for (index, step) in plan.steps.iter_mut().enumerate() {
             // If this process lost its lock meanwhile, another one may have made the plan obsolete.
             lock.check().await?;
@@ -104,10 +104,11 @@ impl RepairCommand<'_> {
                     init::init(config, &request, &ChangesOnlyReporter(self.reporter)).await?;
                 }
                 StepKind::CatchUp if relay.has_own_broker => {
-                    let catch_up = async |relay: &RelayOptions| self.catch_up((relay, false), lock, &mut *losses).await;
+                    let catch_up =
+                        async |relay: &RelayOptions| self.catch_up(relay, announced, lock, &mut *losses).await;
                     Box::pin(self.serve().await?.with_own_store(relay, self.reporter, catch_up)).await?;
                 }
-                StepKind::CatchUp => self.catch_up((relay, keeps_sequences), lock, losses).await?,
+                StepKind::CatchUp => self.catch_up(relay, announced, lock, losses).await?,
                 // Nothing to do here. With the built-in store, its setup creates the publication. Consumers and
                 // webhooks are continued afterwards, by `repair_readers`.
                 StepKind::CreatePublication | StepKind::ContinueConsumer | StepKind::ContinueWebhooks => {}
@@ -142,11 +143,21 @@ impl RepairCommand<'_> {
     /// itself says that it cannot close it.
     async fn catch_up(
         &self,
-        (relay, keeps_sequences): (&RelayOptions, bool),
+        relay: &RelayOptions,
+        Announced { keeps_sequences, needs_replay }: Announced,
         lock: &RepairLock,
         losses: &mut Losses,
     ) -> Result<(), Failure> {
-        let repaired = service::repair(relay, OnGap::CatchUp, keeps_sequences, self.reporter).await;
+        let run = || service::repair(relay, OnGap::CatchUp, keeps_sequences, self.reporter);
+        let mut repaired = run().await;
+        let refusal = repaired.as_ref().err().and_then(|failure| failure.faults.last());
+        // Accepting the whole gap, as below, would also give up the events of a lost slot.
+        if self.request.accepts_gap && needs_replay && refusal.is_some_and(|fault| fault.code == CATCH_UP_BLIND) {
+            lock.check().await?;
+            losses.push_certain("the lost messages of the stream, unless you have replayed their events".into());
+            journal::accept_lost_messages(relay).await?;
+            repaired = run().await;
+        }
         let Err(mut failure) = repaired.map(|restored| losses.add_restored(restored)) else { return Ok(()) };
         let Some(refusal) = failure.faults.last_mut() else { return Err(failure) };
         // The operator has confirmed that the other cluster is the original, so only the gap is left to decide.

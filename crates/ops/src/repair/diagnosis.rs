@@ -259,13 +259,13 @@ impl Repair {
                 self.report_affected_readers();
             }
             Restore::Undecidable(fault) => {
-                self.uses_new_sequences = true;
+                (self.uses_new_sequences, self.announced.needs_replay) = (true, true);
                 self.losses.all.push(hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
                 return Ok(());
             }
         }
         Box::pin(self.count_foreign_messages(relay, intact_to)).await?;
-        self.keeps_sequences = !self.uses_new_sequences && journal::covers_stream(relay).await?;
+        self.announced.keeps_sequences = !self.uses_new_sequences && journal::covers_stream(relay).await?;
         match journal::without_rows(relay, intact_to).await? {
             Some(0) => {}
             Some(count) => self.losses.push_certain(hint!(
@@ -286,7 +286,7 @@ impl Repair {
     /// Adds the messages that an interrupted refill up to the sequence `confirmed` has already left out. The prediction
     /// covers only the sequences after the stream's present end.
     async fn add_given_up(&mut self, relay: &RelayOptions, confirmed: u64) -> Result<(), Fault> {
-        if !self.keeps_sequences {
+        if !self.announced.keeps_sequences {
             return Ok(());
         }
         let (notes, name) = (given_up::read_of(&relay.source.connect, SystemPart::Relay).await?, refill_gap(confirmed));

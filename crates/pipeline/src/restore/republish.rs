@@ -190,6 +190,24 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         Ok(if lost_dead_letters { Err(RefillBlockReason::DeadLettersAreLost) } else { Ok(()) })
     }
 
+    /// Closes the gap of a stream that removes consumed messages, without publishing anything. The journal keeps its
+    /// entries, so that a catch-up still knows which rows were never published.
+    ///
+    /// # Errors
+    ///
+    /// A fault of a server, after which the call can be repeated.
+    pub async fn give_up_lost(
+        &mut self,
+        servers: (&impl BrokerView, &Checkpoint),
+    ) -> Result<Result<(), RefillBlockReason>, Fault> {
+        let Some(head) = self.journal.head().await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
+        let state = self.stream.state().await?;
+        let (stream, created) = (state.name.clone(), state.created.clone());
+        self.journal.change(JournalChange::RecordOnly { stream, created, lost_from: None }).await?;
+        let done = Republication { before: Some(state), journal_end: head.end, ..Republication::default() };
+        self.finish_republishing(servers, &done).await
+    }
+
     /// Stores the events from the entry `first` on in their order, and then those that the journal does not have yet.
     async fn publish_missing(
         &mut self,

@@ -12,7 +12,7 @@ use waljet_fault::{Action, Fault};
 use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, JetStreamSink, ModeChoice, PublisherOptions, StreamOfJournal};
 use waljet_job::now;
 use waljet_pipeline::diagnosis::Authority;
-use waljet_pipeline::error::{REFILL, SLOT_ACTIVE};
+use waljet_pipeline::error::{REFILL, SLOT_ACTIVE, STREAM_WENT_BACK};
 use waljet_pipeline::journal::{Head, JournaledStream, StreamState};
 use waljet_pipeline::restore::{
     Refill, RefillBlockReason, RefillPolicy, RefillProgress, Republication, Sequences, can_refill, count_evicted,
@@ -28,7 +28,7 @@ use crate::catch_up::owner::RecoveryLock;
 use crate::durables::restore::ConsumerRestore;
 use crate::process_state::{ProcessState, Restored};
 use crate::source::is_read;
-use crate::{RelayOptions, checkpoint, durables};
+use crate::{Call, RelayOptions, checkpoint, durables};
 
 /// Stores the lost messages again: at their old sequences if possible, and otherwise at new ones. The inner error says
 /// why neither is possible or allowed.
@@ -92,6 +92,31 @@ pub(crate) async fn refill(
     };
     owner.release().await;
     repaired
+}
+
+/// Gives up the lost messages of a stream that also removes consumed ones, and nothing else. A lost slot can then still
+/// be repaired. The caller must hold the repair lock.
+pub fn accept_lost_messages(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
+    Box::pin(async move {
+        let (Some(journal), Some(stored)) = (table(config, None), checkpoint::load(config).await?) else {
+            return Ok(());
+        };
+        journal.note_given_up(&format!("{STREAM_WENT_BACK}-{}", stored.confirmed.lsn), stored.at).await?;
+        let owner = Box::pin(RecoveryLock::acquire(config)).await?;
+        let broker = NatsStreamView::new(config, owner.claim());
+        let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
+        let accept = async {
+            let stream = StreamOfJournal::connect(&config.nats, &config.stream).await?;
+            let originals = OriginalMessages::new(config);
+            // Whatever is left of the gap stops the next relay.
+            Refill { journal: &journal, stream: &stream, sink, originals, cache: None }
+                .give_up_lost((&broker, &stored))
+                .await
+        };
+        let accepted = Box::pin(accept).await;
+        owner.release().await;
+        accepted.map(drop)
+    })
 }
 
 /// Returns whether the stream is not the one that the checkpoint refers to, but was created in its place.

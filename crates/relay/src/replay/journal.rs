@@ -102,11 +102,10 @@ pub(super) struct Count {
 }
 
 impl JournalSnapshot {
-    /// Returns `None` if the relay has no journal of its present stream.
+    /// Returns `None` if the relay has no journal of the stream that it last published to.
     pub(super) async fn open(relay: &RelayOptions) -> Result<Option<Self>, Fault> {
         let Some(journal) = table(relay, None).filter(|_| !relay.outbox.tables.is_empty()) else { return Ok(None) };
-        let head = usable_head(&journal).await?.filter(|head| head.stream == relay.stream.stream);
-        let Some(head) = head else { return Ok(None) };
+        let Some(head) = usable_head(&journal).await? else { return Ok(None) };
         let client = waljet_jetstream::connect(&relay.nats).await?;
         let stream = StreamOfJournal::on_client(&client, &relay.nats, &relay.stream);
         let stream = match stream.state().await {

@@ -96,8 +96,9 @@ pub(super) fn statements(slot: &str, change: &JournalChange) -> Vec<String> {
         JournalChange::Republished { mark, closed_gap, servers } => {
             let event = mark.event.map_or_else(|| "NULL".to_owned(), |event| quote_literal(&event.to_string()));
             let checkpoint = format!(
-                "UPDATE waljet.checkpoint SET stream_created = {}, stream_sequence = {}, stream_event = {event}, \
-                 gap = nullif(gap, {}) WHERE slot = {slot}",
+                "UPDATE waljet.checkpoint SET stream = {}, stream_created = {}, stream_sequence = {}, \
+                 stream_event = {event}, gap = nullif(gap, {}) WHERE slot = {slot}",
+                quote_literal(&mark.stream),
                 quote_literal(&mark.created),
                 mark.last_sequence,
                 quote_literal(closed_gap.as_deref().unwrap_or_default())
