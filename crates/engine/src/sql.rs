@@ -189,12 +189,31 @@ pub fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a 
     std::iter::successors(Some(error), |&error| error.source()).take(MAX_CAUSES)
 }
 
-/// Returns the error and its causes in one line.
+/// Returns the error and its causes in one line, without the values of rows that PostgreSQL has put into it.
 pub fn error_text(error: &(dyn Error + 'static)) -> String {
     let mut texts: Vec<String> = causes(error).map(ToString::to_string).collect();
     // Errors of sqlx repeat the text of their cause.
     texts.dedup_by(|cause, before| before.ends_with(cause.as_str()));
-    texts.join(": ")
+    let mut text = texts.join(": ");
+    for (cause, state) in causes(error).filter_map(|cause| Some((cause, state(cause)?))) {
+        // An outer error may quote the server's.
+        let whole = cause.to_string();
+        text = text.replace(&whole, &without_values(&whole, &state));
+    }
+    text
+}
+
+/// Removes the detail of a server's error, such as `Failing row contains …`. A data exception (class 22) also quotes the
+/// value in its message, except for 22023, with which waljet's own functions explain their arguments.
+fn without_values(error: &str, state: &str) -> String {
+    const QUOTES: [char; 4] = ['"', '\'', '«', '»'];
+    let message = error.split_once("\nDETAIL: ").map_or(error, |(message, _)| message);
+    match message.split_once(QUOTES) {
+        Some((before, quoted)) if state.starts_with("22") && state != "22023" => {
+            format!("{before}\"…\"{}", quoted.rsplit_once(QUOTES).map_or("", |(_, after)| after))
+        }
+        _ => message.to_owned(),
+    }
 }
 
 /// Returns the SQLSTATE if this is the server's error itself. It does not look for the driver's error that wraps it,

@@ -163,7 +163,10 @@ impl Failed {
     /// Converts the payload of a handler's panic.
     pub(super) fn panicked(value: Box<dyn Any + Send>) -> Self {
         let text = value.downcast_ref::<String>().map(String::as_str).or_else(|| value.downcast_ref().copied());
-        let reason = format!("the handler panicked: {}", text.unwrap_or("the panic value is not a string"));
+        let text = text.unwrap_or("the panic value is not a string");
+        // `unwrap` prints all fields of a server's error, which can have the values of a row.
+        let fields = ["PgDatabaseError {", "DbError {"].iter().filter_map(|name| text.find(name)).min();
+        let reason = format!("the handler panicked: {}", &text[..fields.unwrap_or(text.len())]);
         // Even dropping the value may panic.
         drop(catch_unwind(AssertUnwindSafe(|| drop(value))));
         Self::new(FailureKind::Event, reason)

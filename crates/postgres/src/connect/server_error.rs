@@ -286,7 +286,9 @@ pub(crate) fn at_replication_command(fault: Fault) -> Fault {
 impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} (SQLSTATE {})", self.message, self.sqlstate)?;
-        if let Some(detail) = &self.detail {
+        // The detail of a data exception (class 22) or a violated constraint (class 23) has the values of a row.
+        let has_values = self.sqlstate.starts_with("22") || self.sqlstate.starts_with("23");
+        if let Some(detail) = self.detail.as_ref().filter(|_| !has_values) {
             write!(f, "; {detail}")?;
         }
         Ok(())

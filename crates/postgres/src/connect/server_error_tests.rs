@@ -101,6 +101,12 @@ fn a_fault_keeps_what_the_server_said() {
 }
 
 #[test]
+fn a_fault_has_no_values_of_a_row() {
+    let error = ServerError { detail: Some("Failing row contains (hunter2).".into()), ..error("23514", "", "") };
+    assert!(!error.into_fault("store the event").summary().contains("hunter2"));
+}
+
+#[test]
 fn an_option_that_the_server_refuses_is_one_of_the_connection() {
     let fault = |file| at_login(error("42704", "find_option", file).into_fault("connect"));
     assert_eq!((fault("guc.c").code, fault("guc.c").action), (CONNECT_OPTIONS, Action::Halt));

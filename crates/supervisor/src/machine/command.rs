@@ -25,6 +25,7 @@ use super::watchdog::SHELL;
 
 /// Tells the libraries to ignore a repeated SIGTERM. With the prefix `WALJET_`, it would be taken for a setting.
 const SUPERVISED: &str = "SUPERVISED_BY_WALJET";
+const MASTER_KEY: &str = "WALJET_DELIVER__MASTER_KEY";
 
 /// The user's command line, and the waljet command that supervises it.
 pub(crate) struct UserCommand<'a> {
@@ -112,6 +113,12 @@ impl UserCommand<'_> {
             command.args(arguments).env(NATS_URL, self.nats_url).env_remove("NOTIFY_SOCKET");
             if self.beside == ProcessCommand::Serve {
                 command.env(SUPERVISED, "1");
+                // With the master key, the service's code could sign webhooks for every customer. waljet reads the
+                // names of its variables in any case.
+                let names = std::env::vars_os().map(|(name, _)| name);
+                for name in names.filter(|name| name.eq_ignore_ascii_case(MASTER_KEY)) {
+                    command.env_remove(name);
+                }
             }
         };
         Child::start(program, Ending::Killed, prepare).or_else(|error| {
