@@ -141,10 +141,10 @@ def test_operators_find_and_clear_what_waits_after_the_retention(shop: Installat
     remark = wait_for_status("more than a day ago.*: waljet (dead-letters .*)")
     assert not re.search("^(STUCK|attention) .*dead letter", remark.string, re.MULTILINE)
 
-    assert "--only-dead" in shop.waljet(*discard, "--all", code=2)
     shop.waljet(*shlex.split(remark[1]), "--yes")
     assert shop.sql("SELECT dead FROM waljet.consumer_event") == [(False,), (False,)]
-    assert "2 events that wait" in shop.waljet(*discard, "--all", "--yes")
+    assert "--include-retrying: 2 events" in shop.waljet(*discard, "--all", "--yes")
+    shop.waljet(*discard, "--all", "--include-retrying", "--yes")
     assert shop.count("waljet.consumer_event") == 0
 
 

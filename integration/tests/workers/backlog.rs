@@ -74,9 +74,12 @@ async fn events_that_only_wait_for_their_turn_are_neither_listed_nor_changed() -
         shop.until(&format!("ARRAY({retried} ORDER BY 1) = '{{2,3}}'")).await?;
 
         fails(&shop.rig, &dead_letters("discard 7 --reason test"), 2, "dead-letter").await?;
-        let asked = run_cli(&shop.rig, &dead_letters("discard --all --reason test")).await?.err;
+        let asked = run_cli(&shop.rig, &dead_letters("discard --all --include-retrying --reason test")).await?.err;
         ensure!(asked.contains("1 dead letter and 3 events that wait for their next attempt"), "{asked}");
-        shop.run(&dead_letters("discard --all --yes --reason test")).await?;
+        let said = run_cli(&shop.rig, &dead_letters("discard --all --yes --reason test")).await?.err;
+        ensure!(said.contains("without --include-retrying: 3 events"), "{said}");
+        shop.until("(SELECT count(*) = 9 FROM waljet.consumer_event)").await?;
+        shop.run(&dead_letters("discard --all --include-retrying --yes --reason test")).await?;
         shop.until("ARRAY(SELECT number FROM waljet.consumer_event ORDER BY 1) = '{5,6,7,8,9,10}'").await?;
         // The dispatcher looks only at times that it has not passed yet.
         shop.until("(SELECT bool_and(due > changed_at) FROM waljet.consumer_event WHERE number IN (5, 6))").await?;

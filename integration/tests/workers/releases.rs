@@ -178,8 +178,9 @@ async fn a_withdrawn_backfill_does_not_shelve_the_earlier_events_of_a_wider_patt
 #[tokio::test(flavor = "multi_thread")]
 async fn the_steps_of_an_erasure_reach_the_rows_of_a_withdrawn_backfill() -> Result<()> {
     let (shop, mut old) = after_a_withdrawal().await?;
-    old.asking(run(&shop, "dead-letters discard --aggregate order/1 --reason erasure --yes --consumer billing"))
-        .await?;
+    let discard =
+        "dead-letters discard --aggregate order/1 --include-retrying --reason erasure --yes --consumer billing";
+    old.asking(run(&shop, discard)).await?;
     let (client, page) =
         (connect(&shop.rig.postgres.url()).await?, include_str!("../../../docs/reference/personal-data.md"));
     let mut deleted = Vec::new();

@@ -58,7 +58,7 @@ pub(crate) fn remark(consumer: &ConsumerState) -> Option<Hint> {
     let old = Some(consumer.passed_long_ago).filter(|old| *old > 0 && *old == consumer.dead_letters)?;
     let what = format!("{} from more than a day ago, for which no event waits", dead_letters(old, 0));
     let whose = shell_option("--consumer", &consumer.name);
-    let discard = command(format!("dead-letters discard --all --only-dead --reason old {whose}"));
+    let discard = command(format!("dead-letters discard --all --reason old {whose}"));
     Some(SystemPart::Consumer.line(&consumer.name, &what.into(), Some(&hint!("to clear the list: {}", discard))))
 }
 

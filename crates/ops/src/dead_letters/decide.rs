@@ -81,6 +81,7 @@ impl DeadLetters<'_> {
     ) -> Operation<'_, Decisions> {
         Box::pin(async move {
             let found = self.select(&selection, decision).await?;
+            let kept = self.describe_kept(&selection).await?;
             let (entry, mut decisions) = (history_entry(caller, decision.name()), Decisions::new());
             for (number, record) in &found {
                 let Some(record) = record else {
@@ -100,12 +101,20 @@ impl DeadLetters<'_> {
             // If a filter by id, aggregate or type has found nothing in any state, add a hint about such filters.
             let is_by_name = matches!(&selection, DeadLetterSelection::Matching(filter, _) if filter.names_events());
             let how_to_ask = (is_by_name && why_none == Some(self.store.none().into())).then_some(HOW_TO_ASK);
-            let is_bulk_discard =
-                decision == Decision::Discard && matches!(selection, DeadLetterSelection::Matching(..));
-            let waiting_events_remark = (is_bulk_discard && count_not_dead(&found) > 0)
-                .then(|| format!("these were {}; --only-dead keeps those that wait", describe_counts(&found)));
-            Ok(OperationOutcome::of(decisions).remarks(waiting_events_remark).remarks(why_none).remarks(how_to_ask))
+            Ok(OperationOutcome::of(decisions).remarks(why_none).remarks(kept).remarks(how_to_ask))
         })
+    }
+
+    /// Says how many events a filter has left out only because they are still being retried.
+    async fn describe_kept(&self, selection: &DeadLetterSelection) -> Result<Option<String>, Fault> {
+        let DeadLetterSelection::Matching(filter @ Filter { only_dead: true, .. }, _) = selection else {
+            return Ok(None);
+        };
+        let (filter, mut kept) = (Filter { only_dead: false, ..filter.clone() }, 0);
+        let each = |record: DeadLetterRecord| kept += u64::from(filter.matches(&record));
+        self.read(&Scope::Open, |state| state == DeadLetterState::Retry, usize::MAX, each).await?;
+        let kept = (kept > 0).then(|| counted(kept, "event"));
+        Ok(kept.map(|kept| format!("still being retried, and not discarded without --include-retrying: {kept}")))
     }
 
     /// Explains why nothing was selected. An event that was specified by id may exist in another state.
@@ -177,10 +186,7 @@ impl DeadLetters<'_> {
                         check_one_aggregate(filter, &found)?;
                     }
                     let verb = if decision == Decision::Retry { "retried" } else { "discarded" };
-                    let includes_waiting = decision == Decision::Discard && count_not_dead(&found) > 0;
-                    let flags =
-                        if includes_waiting { "--only-dead to keep those that wait, or --yes" } else { "--yes" };
-                    effect.confirm_with(flags, &format!("{} would be {verb}", describe_counts(&found)))?;
+                    effect.confirm(&format!("{} would be {verb}", describe_counts(&found)))?;
                 }
                 Ok(found)
             }

@@ -109,9 +109,9 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
                 global.print(letters.wait(pending, *limit).await?, false, format_results)
             }
             Command::Edit(args) => global.print(letters.edit(args.request()).await?, false, format_result),
-            Command::Discard(Discard { which, only_dead, reason, who }) => {
-                let decided =
-                    letters.decide(Decision::Discard, which.selection(*only_dead)?, who.caller(Some(reason))).await?;
+            Command::Discard(args) => {
+                let caller = args.who.caller(Some(&args.reason));
+                let decided = letters.decide(Decision::Discard, args.selection()?, caller).await?;
                 global.print(decided, false, format_results)
             }
         }

@@ -55,10 +55,13 @@ pub(super) struct Retry {
 #[derive(Debug, Args)]
 pub(super) struct Discard {
     #[command(flatten)]
-    pub(super) which: SelectionArgs,
-    /// Exclude events that still have attempts left. Without this flag, `--all` and the filters discard those too
+    which: SelectionArgs,
+    /// Let `--all` and the filters also select events that are still being retried
     #[arg(long)]
-    pub(super) only_dead: bool,
+    include_retrying: bool,
+    /// Fail if a NUMBER belongs to an event that is not a dead letter
+    #[arg(long, conflicts_with = "include_retrying")]
+    only_dead: bool,
     /// The reason to record in the dead letter's history
     #[arg(long, value_name = "TEXT", required = true)]
     pub(super) reason: String,
@@ -160,7 +163,7 @@ pub(super) struct SelectionArgs {
     /// Only dead letters with this error code
     #[arg(long, value_name = "CODE")]
     pub(super) code: Option<String>,
-    /// Select all dead letters. This can include failed and postponed events that are waiting for their next attempt
+    /// Select all dead letters. `retry` also selects failed and postponed events that are waiting for their next attempt
     #[arg(long, conflicts_with = "numbers")]
     pub(super) all: bool,
     /// Confirm the change; required if you select dead letters with a filter or `--all` instead of by number
@@ -202,6 +205,16 @@ impl SelectionArgs {
             return Err(Failure::usage([halt(DEAD_LETTER, "no dead letters are selected").hint(hint)]));
         }
         Ok(dead_letters::DeadLetterSelection::Matching(filter, effect(self.yes)))
+    }
+}
+
+impl Discard {
+    pub(super) fn selection(&self) -> Result<dead_letters::DeadLetterSelection, Failure> {
+        let mut selection = self.which.selection(self.only_dead)?;
+        if let dead_letters::DeadLetterSelection::Matching(filter, _) = &mut selection {
+            filter.only_dead = !self.include_retrying;
+        }
+        Ok(selection)
     }
 }
 
