@@ -22,7 +22,8 @@ WITH event AS MATERIALIZED (
     INSERT INTO outbox (aggregate_type, event_type, aggregate_id, tenant_id, payload)
     SELECT split_part(type, '.', 1), split_part(type, '.', 2), aggregate, tenant, payload FROM event WHERE NOT is_timer
 )
-SELECT count(waljet.schedule(type, aggregate, clock_timestamp() + interval '0.5 s', payload, tenant_id => tenant))
+SELECT count(waljet.schedule(type, aggregate, clock_timestamp() + interval '0.5 s', payload, replace => true,
+    tenant_id => tenant))
 FROM event WHERE is_timer"""
 
 WAITING_TIMERS = """

@@ -322,7 +322,9 @@ impl ConsumerService {
             _ => return Ok(None),
         }
         let Some((takeover, opened)) = self.identify(takeover, opened, &stream_state).await? else { return Ok(None) };
-        Ok(Some((takeover, KeyedScheduler::new(opened, self.limits))))
+        let mut scheduler = KeyedScheduler::<Event>::new(opened, self.limits);
+        scheduler.is_scheduled_run = |event| event.header(waljet_event::headers::DUE_TIME).is_some();
+        Ok(Some((takeover, scheduler)))
     }
 
     /// Adds the missing fingerprints to the position and to the marks. A *fingerprint* still identifies a message after

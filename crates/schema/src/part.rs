@@ -63,6 +63,7 @@ pub static CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0045_consumer_names",
     "0047_wait_log",
     "0048_short_claim",
+    "0056_pause_notes",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -101,6 +102,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     migration!("0047_wait_log.up.sql"),
     "\n",
     migration!("0048_short_claim.up.sql"),
+    "\n",
+    migration!("0056_pause_notes.up.sql"),
 );
 
 /// The webhook targets, and the tables of the deliverer, which sends events to them.
@@ -125,6 +128,7 @@ pub static TIMERS: Part = part! { "timers", "timer", 1, [
     "0033_timer_schedules",
     "0036_unusual_timers",
     "0039_kept_runs",
+    "0057_kept_timers",
 ]};
 
 /// All parts.

@@ -59,7 +59,7 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
 
 /// Sets 200 timers a second. In the second run each is due at once, so the relay cannot know its time beforehand.
 async fn steady(client: &Client, timers: u32) -> Result<()> {
-    let set = "SELECT waljet.schedule($1 || '.due', $2, at, to_jsonb(at))
+    let set = "SELECT waljet.schedule($1 || '.due', $2, at, to_jsonb(at), replace => true)
                FROM (SELECT clock_timestamp() + $3 * interval '1 s' AS at) due";
     let late = "SELECT percentile_disc(ARRAY[0.5, 0.99, 1]) WITHIN GROUP (ORDER BY 1000 * date_part('epoch',
                     pg_xact_commit_timestamp(xmin) - (payload #>> '{}')::timestamptz))

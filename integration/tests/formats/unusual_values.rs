@@ -22,7 +22,6 @@ async fn sql_warns_once_of_unusual_types_names_and_times() -> Result<()> {
     client.batch_execute("INSERT INTO waljet.target (name, url) VALUES ('a', 'http://127.0.0.1/')").await?;
     for (sql, expected) in [
         ("SELECT waljet.schedule_every('a.b', '2', '1 week', starts_at => '1970-01-05')", None),
-        ("SELECT waljet.schedule('a.b', '1', to_timestamp(1))", Some("in 1970")),
         ("SELECT waljet.schedule('a.b', '1', '9999-12-31 23:59:59-05')", Some("not milliseconds")),
         ("SELECT waljet.schedule('a.b ', '1', now())", Some("ends with a space")),
         ("SELECT waljet.add_consumer(E'billing\\n', '{a.b}')", Some("another consumer")),

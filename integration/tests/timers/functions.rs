@@ -73,12 +73,19 @@ async fn a_service_sets_replaces_and_cancels_timers_in_its_transactions() -> Res
 
 async fn one_timer_for_each_type_aggregate_and_key(shop: &Client) -> Result<()> {
     let set = async |more: &str| value(shop, &format!("waljet.schedule({IN_A_DAY}{more})")).await;
-    let (first, second) = (set(", tenant_id => 'acme'").await?, set(", '2'").await?);
+    let first = set("").await?;
+    ensure!(set(", 'null'").await? != first, "the same payload postpones the timer");
+    for id in ["'1'", "1", "1.0"] {
+        let other_payload = format!("SELECT waljet.schedule('order.overdue', {id}, now(), '2')");
+        ensure!(refusal(shop, &other_payload).await?.contains("pending with a different payload"), "{id}");
+    }
+    let second = set(", '2', replace => true").await?;
     ensure!(first != second && set(", '3', replace => false").await? == second);
     let waiting = "SELECT concat_ws(' ', id, aggregate_type, event_type, payload, tenant_id) FROM waljet.timer";
     assert_eq!(value(shop, waiting).await?, format!("{second} order overdue 2"));
 
-    let with_key = set(", key => 'last', replace => false").await?;
+    set(", '1', key => 'last'").await?;
+    let with_key = set(", '2', key => 'last'").await?;
     shop.batch_execute(&format!("BEGIN; SELECT {CANCEL}; ROLLBACK")).await?;
     assert_eq!([value(shop, CANCEL).await?, value(shop, CANCEL).await?], ["true", "false"]);
 
@@ -94,15 +101,13 @@ async fn each_tenant_has_its_own_timers(shop: &Client) -> Result<()> {
     let cancel = async |tenant| value(shop, &format!("waljet.cancel('order.overdue', 1, '', '{tenant}')")).await;
     let (acme, globex) = (set(", tenant_id => 'acme'").await?, set(", tenant_id => 'globex', replace => false").await?);
     ensure!(acme != globex && set(", tenant_id => 'acme', replace => false").await? == acme);
-    for call in [CANCEL, &format!("waljet.schedule({IN_A_DAY})")] {
-        ensure!(refusal(shop, &format!("SELECT {call}")).await?.contains("several tenants have a timer order.overdue"));
-    }
+    ensure!(refusal(shop, &format!("SELECT {CANCEL}")).await?.contains("several tenants have a timer order.overdue"));
     assert_eq!([cancel("initech").await?, cancel("acme").await?], ["false", "true"]);
     assert_eq!([value(shop, CANCEL).await?, cancel("globex").await?], ["true", "false"]);
 
-    // A call without a tenant prefers the timer without one.
-    set("").await?;
+    // A timer without a tenant replaces no tenant's, and a cancellation without a tenant prefers it.
     let acme = set(", tenant_id => 'acme'").await?;
+    set(", replace => true").await?;
     ensure!(value(shop, CANCEL).await? == "true" && value(shop, "SELECT id FROM waljet.timer").await? == acme);
     cancel("acme").await.map(drop)
 }
@@ -156,6 +161,7 @@ async fn what_no_relay_could_publish_is_refused(shop: &Client) -> Result<()> {
         ("'a.b', E'1\\n', now()", "control character"),
         ("'a.b', repeat('ä', 201), now()", "400 bytes"),
         ("'a.b', '1', NULL", "due_at is NULL"),
+        ("'a.b', '1', to_timestamp(1)", "in 1970"),
         ("'a.b', '1', 'infinity'", "due_at is 'infinity'"),
         ("'a.b', '1', '-infinity'", "due_at is '-infinity'"),
         ("'a.b', NULL::bigint, now()", "the aggregate id"),

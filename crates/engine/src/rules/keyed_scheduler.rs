@@ -39,7 +39,7 @@ use super::lane::{Item, Lane, LaneState, StoredKeyState};
 use super::marks::{IdHash, Marks, MovedMark};
 use super::queues::Queues;
 use super::recent::Recent;
-use super::retry::{FailureContext, RetryDecision};
+use super::retry::{FailureContext, FailureKind, RetryDecision};
 use super::window::Window;
 use super::{Arrived, AttemptCounts, EventLocation, EventToStore, FailedTry, OnDead, Position, QueueId, Retries, Time};
 
@@ -113,6 +113,8 @@ pub enum Read {
 pub struct KeyedScheduler<M> {
     /// The scheduler's limits. A dispatcher updates the number of attempts when the declaration changes.
     pub limits: SchedulerLimits,
+    /// Returns whether a message is a run of a repeating timer.
+    pub(crate) is_scheduled_run: fn(&M) -> bool,
     window: Window,
     recent: Recent,
     /// The events that an earlier owner (a process that ran this consumer) has finished, and this one has not read yet.
@@ -162,6 +164,7 @@ impl<M> KeyedScheduler<M> {
     pub fn new(opened: Opened, limits: SchedulerLimits) -> Self {
         Self {
             limits,
+            is_scheduled_run: |_| false,
             window: Window::new(opened.done_to),
             recent: Recent::default(),
             done: Marks::new(opened.done, opened.done_ids),
@@ -397,12 +400,16 @@ impl<M> KeyedScheduler<M> {
         // A hash is random enough for jitter, and a simulation can repeat it.
         let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((key, now)) as u16;
         let context = FailureContext { now, succeeded: self.succeeded, random };
+        let is_scheduled_run = self.is_scheduled_run;
         let Some(lane) = self.make_idle(key) else { return false };
         let Some(item) = lane.events.front_mut() else { return false };
         let attempt = item.tries.record.attempts + 1;
         let location = item.location;
         item.last_tries.get_or_insert_default().add(attempt, now, &failed_try.reason, failed_try.stack.as_deref());
         let next = item.tries.on_failure(&failed_try, context, retries);
+        // All runs of a schedule share an aggregate, so one rejected run would otherwise end the schedule.
+        let is_passed = retries.on_dead == OnDead::Pass
+            || (failed_try.failure == FailureKind::Rejected && is_scheduled_run(&item.message));
         item.reason = Some(failed_try.reason);
         match next {
             RetryDecision::Again(pause) => {
@@ -410,7 +417,7 @@ impl<M> KeyedScheduler<M> {
                 self.paused.insert((now + pause, key.clone()));
             }
             RetryDecision::Store(pause) => self.spill_lane(key, Some(pause)),
-            RetryDecision::Dead if retries.on_dead == OnDead::Pass => self.pass_dead_letter(key, location),
+            RetryDecision::Dead if is_passed => self.pass_dead_letter(key, location),
             RetryDecision::Dead => self.spill_lane(key, None),
         }
         next == RetryDecision::Dead
