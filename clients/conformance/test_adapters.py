@@ -327,6 +327,7 @@ def test_the_inbox_skips_known_events_and_sigterm_lets_handlers_finish(consumer:
     gate.touch()
     assert worker.wait() == 0
     assert consumer.faults([*new, running, *jobs]) == {}
+    assert [event for event in known if consumer.calls()[event.id]] == []
     if inbox:
         marked = consumer.service.sql("SELECT count(*) FROM waljet.inbox WHERE consumer = %s", [consumer.name])
         assert marked == [(len(new) + len(known) + len(jobs) + 1,)]

@@ -14,7 +14,7 @@ var (
 	errFinishInRead   = errors.New("a call of Read is still running; let it return before you call Finish")
 )
 
-// An Access opens the transactions of a handler of [OnWithoutTx]. They end with the handler's time limit.
+// An Access opens the transactions of a handler of [OnWithoutTx]. One that is open at the [Timeout] ends then.
 type Access[Tx any] struct {
 	attempt *attempt[Tx]
 	ctx     context.Context
@@ -30,6 +30,9 @@ type Access[Tx any] struct {
 // Read runs read in a read-only transaction, and returns its error. It can be called any number of times, and does not
 // finish the event.
 func (db *Access[Tx]) Read(read func(tx Tx) error) error {
+	if db.attempt.watched.hasNoticedEnd() {
+		return errHandlerIsLate
+	}
 	if err := db.countReading(+1); err != nil {
 		return err
 	}
@@ -86,6 +89,8 @@ func (db *Access[Tx]) beginFinishing() error {
 	case db.isClosed:
 		db.attempt.consumer.log.Error(errAccessIsClosed.Error())
 		return errAccessIsClosed
+	case db.attempt.watched.hasNoticedEnd():
+		return errHandlerIsLate
 	case db.hasBegun:
 		return errFinishedTwice
 	case db.readings > 0:

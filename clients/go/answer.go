@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -106,8 +107,31 @@ func levelOf(answer protocol.Answer) slog.Level {
 	return slog.LevelDebug
 }
 
+var (
+	detail = regexp.MustCompile(`(?s)\sDETAIL: .*`)
+	// From the first quotation mark, in any of the server's languages, to the last one or else to the end.
+	quoted = regexp.MustCompile(`(?s)["'«»](.*["'«»]|.*)`)
+)
+
+// withoutRowValues returns the text of an error without the values of rows that PostgreSQL has put into it.
+func withoutRowValues(err error) string {
+	text := err.Error()
+	if panicked := (*PanicError)(nil); errors.As(err, &panicked) {
+		err, _ = panicked.Value.(error)
+	}
+	code := adapter.SQLState(err)
+	if code != "" {
+		text = detail.ReplaceAllString(text, "")
+	}
+	// A data exception quotes the value. With 22023, waljet's own functions explain their arguments.
+	if strings.HasPrefix(code, "22") && code != "22023" {
+		text = quoted.ReplaceAllString(text, `"…"`)
+	}
+	return text
+}
+
 // oneLine returns the text of an error for an operator, in a form that PostgreSQL can store.
 func oneLine(err error) string {
-	text := fmt.Sprintf("%.*s", 4*longestReason, err.Error())
+	text := fmt.Sprintf("%.*s", 4*longestReason, withoutRowValues(err))
 	return strings.Join(strings.Fields(strings.ReplaceAll(text, "\x00", " ")), " ")
 }

@@ -54,6 +54,8 @@ type attempt[Tx any] struct {
 	awaited      atomic.Pointer[error]
 	hasCommitted atomic.Bool
 	isInHandler  atomic.Bool
+	// watched is the context of a handler without a transaction.
+	watched *watchedContext
 	// cuts has a *func() as a key for each transaction that is open, or is being opened.
 	cuts sync.Map
 	// current is the event of a group whose handler is running or has failed.
@@ -137,13 +139,23 @@ func (a *attempt[Tx]) call(ctx context.Context, call Call[Tx], handle func(conte
 	if a.giveUp == nil {
 		return callWrapped(ctx, a.consumer.wrappers, call, handle)
 	}
+	whole := ctx
 	ctx, cancel := context.WithTimeout(ctx, a.handler.timeout)
 	defer cancel()
+	ofHandler := ctx
+	if a.handler.withTx == nil {
+		a.watched = &watchedContext{Context: ctx}
+		ofHandler = a.watched
+	}
 	returned := make(chan struct{})
 	defer close(returned)
 	stop := context.AfterFunc(ctx, func() {
 		if !isRevoked(ctx) {
-			a.giveUp(a.causeOfDelay())
+			isAwaited := a.awaited.Load() != nil && a.isInHandler.Load()
+			mayGoOn := a.watched != nil && whole.Err() == nil && !a.hasCommitted.Load() && !isAwaited
+			if !mayGoOn || !a.awaitLateCall(returned) {
+				a.giveUp(a.causeOfDelay())
+			}
 			return
 		}
 		// After an earlier answer, the retry could overlap this call.
@@ -158,7 +170,7 @@ func (a *attempt[Tx]) call(ctx context.Context, call Call[Tx], handle func(conte
 	a.isInHandler.Store(true)
 	var err error
 	if !isRevoked(ctx) {
-		err = callWrapped(ctx, a.consumer.wrappers, call, handle)
+		err = callWrapped(ofHandler, a.consumer.wrappers, call, handle)
 	}
 	a.isInHandler.Store(false)
 	// This comes before the check, so that no attempt is given up after it has passed the check.
@@ -166,7 +178,8 @@ func (a *attempt[Tx]) call(ctx context.Context, call Call[Tx], handle func(conte
 	if isRevoked(ctx) {
 		return errIsRevoked
 	}
-	if ctx.Err() != nil {
+	isDoneInOvertime := err == nil && a.watched != nil && !a.watched.hasNoticedEnd() && whole.Err() == nil
+	if ctx.Err() != nil && !isDoneInOvertime {
 		return a.causeOfDelay()
 	}
 	return err

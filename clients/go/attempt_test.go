@@ -96,3 +96,33 @@ func TestARevokedTaskIsAnsweredWhenItsHandlerEnds(t *testing.T) {
 		})
 	}
 }
+
+func TestALateCallKeepsItsEventAndIsDoneUnlessItCouldNoticeItsTimeout(t *testing.T) {
+	for name, test := range map[string]struct {
+		work     time.Duration
+		then     func(context.Context, *Access[any]) error
+		expected protocol.Outcome
+	}{
+		"returns":    {time.Minute, func(context.Context, *Access[any]) error { return nil }, protocol.Done},
+		"finishes":   {time.Minute, func(_ context.Context, db *Access[any]) error { return db.Finish(func(any) error { return nil }) }, protocol.Done},
+		"fails":      {time.Minute, func(context.Context, *Access[any]) error { return Reject(nil) }, protocol.TimedOut},
+		"asks Err":   {time.Minute, func(ctx context.Context, _ *Access[any]) error { _ = ctx.Err(); return nil }, protocol.TimedOut},
+		"asks Cause": {time.Minute, func(ctx context.Context, _ *Access[any]) error { _ = context.Cause(ctx); return nil }, protocol.TimedOut},
+		"hangs":      {time.Hour, func(context.Context, *Access[any]) error { return nil }, protocol.TimedOut},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			log, start := slog.New(slog.DiscardHandler), time.Now()
+			h := &handler[any]{handlerSettings: handlerSettings{timeout: time.Second}}
+			h.withoutTx = func(ctx context.Context, _ []Envelope, db *Access[any]) error {
+				time.Sleep(test.work)
+				return test.then(ctx, db)
+			}
+			c := &consumer[any]{database: slowClaims{}, routes: []route[any]{{handler: h}}, log: log, health: &health{log: log}}
+			c.perform(t.Context(), protocol.Task{Events: []protocol.Event{{ID: "1"}}}, nil, func(a protocol.Answer) {
+				if time.Since(start) != min(test.work, time.Second+overtime) || a.Outcome != test.expected {
+					t.Errorf("%s: the outcome is %v after %v", name, a.Outcome, time.Since(start))
+				}
+			})
+		})
+	}
+}

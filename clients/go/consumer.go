@@ -46,7 +46,7 @@ func (c *consumer[Tx]) identity() protocol.Identity {
 	for _, route := range c.routes {
 		h := route.handler
 		offer := protocol.Offer{
-			Types: []string{route.pattern}, TimeoutMS: h.timeout.Milliseconds(), Batch: h.batch,
+			Types: []string{route.pattern}, TimeoutMS: h.longestCall().Milliseconds(), Batch: h.batch,
 			Group: h.group, Rate: h.rate, MaxRunning: h.maxRunning, Burst: h.burst, Limit: h.limit,
 			RetryForMS: h.retryFor.Milliseconds(), Attempts: h.attempts, BackoffMS: cmp.Or(h.backoff, c.backoff).Milliseconds(),
 		}

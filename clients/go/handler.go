@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"example.com/waljet/internal/values"
 )
@@ -39,6 +40,9 @@ func OnBatch[T, Tx any](
 
 // OnWithoutTx is like [On], for a handler that calls another service. No transaction is open while it runs, and db
 // opens short ones. The call happens at least once, so pass the event's ID as the idempotency key.
+//
+// After the [Timeout], the event waits for up to 15 minutes until the call ends. If the call has never watched ctx, and
+// returns nil, the event is done. Otherwise it is retried.
 //
 // Give its worker [StartAtNew], unless a new consumer is meant to make the call for all old events, too.
 func OnWithoutTx[T, Tx any](
@@ -88,6 +92,14 @@ func (h *handler[Tx]) configure(options []HandlerOption, existing []route[Tx]) e
 		}
 	}
 	return errors.Join(mistakes...)
+}
+
+// longestCall returns for how long a call may keep its event.
+func (h *handler[Tx]) longestCall() time.Duration {
+	if h.withTx != nil {
+		return h.timeout
+	}
+	return min(h.timeout+overtime, day)
 }
 
 // name is the same in all libraries, so that their workers share the limits of a handler.

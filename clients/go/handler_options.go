@@ -37,8 +37,8 @@ type handlerOption func(*handlerSettings) error
 
 func (option handlerOption) applyToHandler(settings *handlerSettings) error { return option(settings) }
 
-// Timeout sets after how long a handler has failed, up to a day. Its context ends then, and it can commit nothing. The
-// default is 30 seconds.
+// Timeout sets after how long a handler has failed, up to a day. Its context ends then. The default is 30 seconds, and
+// five minutes for [OnWithoutTx], which also says what becomes of a call that goes on.
 func Timeout(limit time.Duration) Option {
 	return timeoutOption(limit)
 }

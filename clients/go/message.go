@@ -10,8 +10,8 @@ type Message struct {
 	// AggregateID says which order it is. The events of one aggregate are handled one after the other.
 	AggregateID string
 
-	// Data becomes the payload, by encoding/json. With nil, the event has none. A value that would lose its content is
-	// refused: a struct without exported fields, or a string that is no valid UTF-8.
+	// Data becomes the payload, by encoding/json. With nil, the event has none. A struct without exported fields, such as
+	// most errors, is refused, because it would lose its content.
 	Data any
 
 	TenantID string
@@ -45,7 +45,11 @@ type Timing struct {
 	// Key tells apart several timers of one type and aggregate.
 	Key string
 
-	// KeepExisting lets a waiting timer of this name stay. By default it is replaced, and its event is never published.
+	// By default, a timer replaces the waiting one of its name, whose event is then never published. If their payloads
+	// differ and there is no Key, that is an error unless Replace is set.
+	Replace bool
+
+	// KeepExisting lets a waiting timer of this name stay.
 	KeepExisting bool
 }
 

@@ -109,6 +109,9 @@ func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {
 		"schema version":        func(m *waljet.Message) { m.SchemaVersion = -1 },
 		"json.RawMessage":       func(m *waljet.Message) { m.Data = []byte("{}") },
 		"written as JSON":       func(m *waljet.Message) { m.Data = math.NaN() },
+		"would become {}":       func(m *waljet.Message) { m.Data = struct{ total int }{99} },
+		"errorString would":     func(m *waljet.Message) { m.Type, m.Data = "order.failed", []any{"\xff", errors.New("no")} },
+		"big.Int would":         func(m *waljet.Message) { m.Data = struct{ Total big.Int }{*big.NewInt(5)} },
 		"publish them apart":    func(m *waljet.Message) { m.Table = "other" },
 		"no valid name":         header("a:b", ""),
 		"is reserved":           header("NATS-Msg-Id", ""),
@@ -129,9 +132,6 @@ func TestAnUnusualMessageIsPublishedWithOneWarning(t *testing.T) {
 	s := pgxShop(t)
 	for reason, change := range map[string]func(*waljet.Message){
 		"white space at its ends": func(m *waljet.Message) { m.Type = " order.created" },
-		"would become {}":         func(m *waljet.Message) { m.Data = struct{ total int }{99} },
-		"errorString would":       func(m *waljet.Message) { m.Data = map[string]any{"why": errors.New("no")} },
-		"big.Int would":           func(m *waljet.Message) { m.Data = struct{ Total big.Int }{*big.NewInt(5)} },
 		"use a []byte":            func(m *waljet.Message) { m.Data = []string{"\xff"} },
 	} {
 		warnings, message := watchWarnings(t), waljet.Message{Type: "order.created", AggregateID: "1"}
@@ -139,7 +139,7 @@ func TestAnUnusualMessageIsPublishedWithOneWarning(t *testing.T) {
 		must(s.publishMany(t.Context(), s.tx, []waljet.Message{message, message}))
 		wantEqual(t, warnings.count(reason), 1)
 	}
-	wantEqual(t, len(s.outbox.Events()), 10)
+	wantEqual(t, len(s.outbox.Events()), 4)
 }
 
 func TestAnUnusualTimeIsTakenWithAWarning(t *testing.T) {
@@ -147,7 +147,6 @@ func TestAnUnusualTimeIsTakenWithAWarning(t *testing.T) {
 	for reason, timing := range map[string]waljet.Timing{
 		"3600 * time.Second":  {Delay: 3600},
 		"the time since 1970": {Delay: time.Duration(time.Now().Unix()) * time.Second},
-		"in the year 1970":    {At: time.UnixMilli(time.Now().Unix())},
 	} {
 		warnings := watchWarnings(t)
 		must(s.schedule(t.Context(), s.tx, waljet.Message{Type: "order.overdue", AggregateID: "1"}, timing))
@@ -209,6 +208,8 @@ func TestTimersThatCannotWorkAreRefusedAtTheCall(t *testing.T) {
 		"both Delay and At": {Delay: time.Second, At: time.Now()},
 		"0 to 100 years":    {Delay: -time.Second},
 		"out of range":      {At: time.Now().AddDate(10_000, 0, 0)},
+		"in the year 1970":  {At: time.UnixMilli(time.Now().Unix())},
+		"both Replace":      {Replace: true, KeepExisting: true},
 		"the key":           {Key: "\x00"},
 		"set Every":         {Zone: "Europe/Berlin"},
 		"Delay and Every":   {Every: "1 day", Delay: time.Hour},

@@ -41,7 +41,7 @@ type Worker[Tx any] struct {
 func NewWorker[Tx any](name string, database Database[Tx], options ...WorkerOption) *Worker[Tx] {
 	w := &Worker[Tx]{
 		settings: workerSettings{
-			name: name, concurrency: defaultConcurrency, timeout: defaultTimeout, maxSilence: defaultSilence,
+			name: name, concurrency: defaultConcurrency, maxSilence: defaultSilence,
 		},
 		database: database,
 		mistakes: []error{values.CheckConsumer(name)},
@@ -120,7 +120,11 @@ func (w *Worker[Tx]) runSession(ctx context.Context, session *session) error {
 }
 
 func (w *Worker[Tx]) add(h *handler[Tx], eventType string, batch int, options []HandlerOption) {
-	h.handlerSettings = handlerSettings{types: []string{eventType}, batch: batch, timeout: w.settings.timeout}
+	timeout := defaultTimeout
+	if h.withTx == nil {
+		timeout = defaultTimeoutWithoutTx
+	}
+	h.handlerSettings = handlerSettings{types: []string{eventType}, batch: batch, timeout: cmp.Or(w.settings.timeout, timeout)}
 	if w.hasDeclared.Load() {
 		values.WarnOnce("worker %s got its handler for %.80s after Declare, so it may skip such events until it runs; add "+
 			"all handlers first", w.settings.name, eventType)

@@ -18,8 +18,10 @@ const (
 
 	defaultConcurrency = 8
 	defaultTimeout     = 30 * time.Second
-	defaultSilence     = 6 * time.Second
-	defaultRetryFor    = 3 * day
+	// A call that times out may have had its effect, so a handler without a transaction gets longer.
+	defaultTimeoutWithoutTx = 5 * time.Minute
+	defaultSilence          = 6 * time.Second
+	defaultRetryFor         = 3 * day
 	// A declaration has this count if the user has set none. The RetryFor of each request takes precedence.
 	defaultAttempts = 15
 )

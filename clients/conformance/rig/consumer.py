@@ -19,6 +19,7 @@ HANDLERS: dict[str, tuple[dict[str, object], set[str]]] = {
     "plain*": ({}, set()),
     "hurried": ({"timeout": 1}, {"timeout"}),
     "mail": ({"transaction": False}, {"no-transaction"}),
+    "hurried-mail": ({"transaction": False, "timeout": 1}, {"no-transaction", "timeout"}),
     "bulk": ({"batch": 20}, {"batch"}),
     "grouped": ({"group": 20}, {"group"}),
     "hurried-group": ({"group": 20, "timeout": 3}, {"group", "timeout"}),

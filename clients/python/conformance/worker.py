@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -120,6 +121,8 @@ def call_provider(event: Event) -> None:
 
 def row(event: Event, batch: int) -> dict[str, Any]:
     seen = TENANT.get() if data_of(event).get("context") else None
+    if "number" in data_of(event):
+        seen = str(data_of(event)["number"])
     if data_of(event).get("show"):
         fields = {field.name: getattr(event, field.name) for field in dataclasses.fields(event) if field.init}
         del fields["is_stopping"]
@@ -168,6 +171,14 @@ def misdeeds(orders: dict[str, Any], tx: Any, values: dict[str, Any]) -> list[Ca
     return []
 
 
+def failing_statement(orders: dict[str, Any]) -> str | None:
+    statements = {
+        "violate": "INSERT INTO effect (seen) VALUES (%(secret)s)",
+        "miscast": "SELECT CAST(CAST(%(secret)s AS text) AS integer)",
+    }
+    return statements.get(orders.get("do", ""))
+
+
 def take(steps: list[Callable[[], Any]]) -> None:
     for step in steps:
         with suppress(Exception):
@@ -200,6 +211,12 @@ def handle(argument: Event | list[Event], tx: Any = None) -> None:
         elif orders.get("read"):
             with event.read() as reading:
                 execute(reading, INSERT if orders["read"] == "write" else "SELECT 1", values)
+        if statement := failing_statement(orders):
+            execute(tx, statement, {"secret": orders["secret"]})
+        for timer in orders.get("timers", ()):
+            options = {"key": timer.get("key"), "replace": timer.get("replace")}
+            at = datetime.fromisoformat(timer["at"])
+            waljet.publish(tx, "reminder.due", event.id, timer["payload"], at=at, **options)
         if "sleep" in orders:
             time.sleep(orders["sleep"])
         while orders.get("lasts") and not event.is_stopping:
@@ -231,6 +248,8 @@ async def handle_async(argument: Event | list[Event], tx: Any = None) -> None:
         elif orders.get("read"):
             async with event.read() as reading:
                 await execute(reading, INSERT if orders["read"] == "write" else "SELECT 1", values)
+        if statement := failing_statement(orders):
+            await execute(tx, statement, {"secret": orders["secret"]})
         if "sleep" in orders:
             await asyncio.sleep(orders["sleep"])
         while (orders.get("lasts") and not event.is_stopping) or waits_for("hold", orders):

@@ -66,9 +66,10 @@ def test_each_library_sets_replaces_and_cancels_timers_in_its_transaction(url: s
     async def play(library: str) -> None:
         async with transaction(url, library) as tx:
             outbox = await AsyncOutbox.create(tx) if "sync" in library else Outbox(tx)
-            await result(waljet.publish(tx, "order.overdue", 42, "replaced", delay=0, tenant_id=7))
+            await result(waljet.publish(tx, "order.overdue", 42, {"name": "Zoë"}, delay=0, tenant_id=7))
             first = await result(waljet.publish(tx, "order.overdue", 42, {"name": "Zoë"}, delay=1.5, **details))
-            assert await result(waljet.publish(tx, "order.overdue", 42, delay=timedelta(1), replace=False)) == first
+            kept = waljet.publish(tx, "order.overdue", 42, delay=timedelta(1), replace=False, tenant_id=7)
+            assert await result(kept) == first
             second = await result(waljet.publish(tx, "order.overdue", 42, at=new_year, key="50% :last"))
             timers = await result(outbox.timers())
             assert [(timer.id, timer.key) for timer in timers] == [(first, ""), (second, "50% :last")]
@@ -271,7 +272,6 @@ def test_a_call_that_loses_a_future_run_or_its_schedule_gets_a_warning(tx, warne
     for reason, first, second in [
         ("are dropped", {"every": DAY, "at": soon}, {"at": soon + timedelta(days=1)}),
         ("was not set", {"at": soon}, {"replace": False}),
-        ("names no tenant", {"every": DAY, "tenant_id": "acme"}, {}),
     ]:
         waljet.publish(tx, "report.due", reason, **first)
         assert warned() == ""

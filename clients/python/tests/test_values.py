@@ -150,7 +150,7 @@ def test_other_consumers_and_producers_keep_their_names(tx) -> None:
     assert received(tx, {"couponCode": "A", "coupon": "B"}, ForInput).coupon == "A"
 
 
-def test_what_pydantic_changes_gets_one_warning(tx, warned) -> None:
+def test_what_pydantic_changes_is_refused_unless_it_depends_on_the_data(tx, warned) -> None:
     class Login(BaseModel):
         tokens: list[SecretStr] = []
         key: SecretBytes | None = None
@@ -160,11 +160,12 @@ def test_what_pydantic_changes_gets_one_warning(tx, warned) -> None:
     for data, message in [
         (Login(tokens=["abc"]), r"Login\.tokens .* only stars"),
         ({"login": Login(key=b"abc")}, r"Login\.key .* only stars"),
-        (Login(details={"ratio": float("nan")}), r"Login\.details .* is nan"),
     ]:
-        for _ in range(2):
+        with pytest.raises(TypeError, match=message):
             waljet.publish(tx, "user.created", 1, data)
-        assert re.search(message, warned())
+    for _ in range(2):
+        waljet.publish(tx, "user.created", 1, Login(details={"ratio": float("nan")}))
+    assert re.search(r"Login\.details .* is nan", warned())
     assert received(tx, Login(password="abc", tokens=[""]), Login) == Login(tokens=[""])
     assert not warned()
 
@@ -208,8 +209,35 @@ def test_an_id_has_the_text_that_was_meant(tx) -> None:
     assert waljet.cancel(tx, "order.overdue", 1, key="Step.FIRST")
 
 
+@pytest.mark.parametrize("base", ["dataclass", "pydantic"])
+def test_a_decimal_gets_all_digits_of_a_number(tx, base: str) -> None:
+    amount = "1234.567890123456789010"
+    fields = {
+        "plain": decimal.Decimal,
+        "optional": decimal.Decimal | None,
+        "nested": dict[str, list[decimal.Decimal]],
+        "rounded": float,
+        "untyped": Any,
+    }
+    if base == "dataclass":
+        model = dataclasses.make_dataclass("Transfer", fields.items())
+    else:
+        model = pydantic.create_model("Transfer", **{name: (kind, ...) for name, kind in fields.items()})
+    payload = '{"plain": N, "optional": N, "nested": {"a": [N]}, "rounded": N, "untyped": {"a": [N]}}'
+    worker, seen, outbox = waljet.Worker("ledger", Database()), [], Outbox(tx)
+    worker.on("transfer.booked", data=model)(lambda event, tx: seen.append(event.data))
+    tx.execute(
+        "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('transfer', '1', 'booked', %s)",
+        [payload.replace("N", amount)],
+    )
+    outbox.deliver(worker)
+    [data] = seen
+    assert [str(value) for value in (data.plain, data.optional, *data.nested["a"])] == [amount] * 3
+    assert (data.rounded, data.untyped) == (float(amount), {"a": [float(amount)]})
+
+
 def test_what_is_no_id_is_refused(tx) -> None:
-    others = [(1, object()), [1], {"id": 1}, uuid.uuid4, int]
+    others = [2.0**53, (1, object()), [1], {"id": 1}, uuid.uuid4, int]
     others += [float("nan"), float("inf"), decimal.Decimal("NaN"), SecretStr("a"), sa.column("id"), F("id")]
     for value in others:
         for arguments in {"aggregate_id": value}, {"tenant_id": value}, {"key": value, "delay": 1}:
@@ -220,7 +248,7 @@ def test_what_is_no_id_is_refused(tx) -> None:
 
 
 def test_an_unusual_id_or_type_keeps_its_text_and_gets_a_warning(tx, warned) -> None:
-    for value in True, b"42", (42,), 2.0**53, KeyError(1), Step.FIRST:
+    for value in True, b"42", (42,), KeyError(1), Step.FIRST:
         outbox = Outbox(tx)
         waljet.publish(tx, "order.created", value)
         assert outbox.events()[0].aggregate_id == str(value)
@@ -233,8 +261,8 @@ def test_a_time_that_seems_to_have_the_wrong_unit_gets_a_warning(tx, warned) -> 
     soon = time.time() + 3600
     waljet.publish(tx, "order.overdue", 1, delay=soon)
     assert "looks like a timestamp" in warned()
-    waljet.publish(tx, "order.overdue", 1, at=datetime.fromtimestamp(soon / 1000, UTC))
-    assert "wrong unit" in warned()
+    with pytest.raises(ValueError, match="wrong unit"):
+        waljet.publish(tx, "order.overdue", 1, at=datetime.fromtimestamp(soon / 1000, UTC))
     for value in soon, int(soon), str(int(soon)):
         assert 0 < waljet.RetryLater(value).seconds <= 3600
     assert waljet.RetryLater(soon + 10**8).seconds == 30 * 86400

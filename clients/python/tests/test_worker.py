@@ -93,6 +93,25 @@ def test_hanging_threads_take_places_only_beyond_a_limit_and_commit_nothing(
     assert database.committed == []
 
 
+def test_a_late_call_loses_its_event_at_the_end_of_its_overtime(nats_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waljet._task, "OVERTIME", 0.05)
+    database, gate = Notes(), threading.Event()
+    worker = waljet.Worker("w", database, nats=nats_url)
+    worker.on("a.*", transaction=False, timeout=0.05)(lambda event: gate.wait())
+    worker.on("b.*", transaction=False)(lambda event: None)
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            await dispatcher.give("hangs")
+            assert await dispatcher.outcome("hangs") == "timed_out"
+            assert [offer["timeout_ms"] for offer in dispatcher.requests[-1]["handlers"]] == [900_050, 1_200_000]
+            gate.set()
+            await until(lambda: not worker._session._runner._abandoned)
+
+    asyncio.run(play())
+    assert database.committed == []
+
+
 def test_trouble_before_the_handler_is_no_attempt(nats_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     database, gate, calls = Notes(), threading.Event(), []
     worker = waljet.Worker("w", database, nats=nats_url, timeout=0.05)

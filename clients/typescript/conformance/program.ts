@@ -11,6 +11,8 @@ import {
   type Database,
   type Event,
   type EventWithoutTransaction,
+  publish,
+  type Queryable,
   Rejected,
   RetryLater,
   type Schema,
@@ -38,6 +40,9 @@ export interface Library<Tx> {
 
 interface Orders {
   show?: boolean;
+  number?: number | bigint;
+  secret?: string;
+  timers?: { payload: number; at: string; key?: string; replace?: boolean }[];
   times?: number;
   relents?: boolean;
   sleep?: number;
@@ -52,8 +57,10 @@ interface Orders {
   after?: number;
   pause?: boolean;
   until?: string;
-  do?: "fail" | "reject" | "later" | "unprintable" | "swallow" | "commit" | "rollback" | "unawaited" | "close" | "exit";
+  do?: "fail" | "reject" | "later" | "unprintable" | "exit" | WithTransaction;
 }
+
+type WithTransaction = "swallow" | "violate" | "miscast" | "commit" | "rollback" | "unawaited" | "close";
 
 type Ordered = ActiveEvent<Orders | null | undefined>;
 
@@ -130,8 +137,13 @@ async function handle<Tx>(library: Library<Tx>, event: Ordered, tx: Tx, batch: n
   announce(event);
   await callProvider(event);
   await insert(tx, effect(event, batch));
+  for (const { payload, ...options } of event.data?.timers ?? []) {
+    await publish(tx as Queryable, "reminder.due", event.id, payload, options);
+  }
   const order = await obey(event);
   if (order === "swallow") await Promise.allSettled([execute(tx, "SELECT 1/0")]);
+  if (order === "violate") await execute(tx, `INSERT INTO effect (seen) VALUES ('${event.data?.secret}')`);
+  if (order === "miscast") await execute(tx, `SELECT '${event.data?.secret}'::text::integer`);
   if (order === "commit" || order === "rollback") {
     await Promise.allSettled([execute(tx, order)]);
     await Promise.allSettled([insert(tx, effect(event, batch))]);
@@ -210,13 +222,13 @@ async function firstLine(input: NodeJS.ReadableStream): Promise<string> {
 
 /** Carries out the orders that need no transaction, and returns another one. */
 async function obey(event: Ordered): Promise<Orders["do"]> {
-  const { data, attempt, isLastAttempt, signal } = event;
+  const { data, attempt, isLastAttempt } = event;
   if (process.env.WORKER_BROKEN !== undefined) throw new Error("told to fail");
   if (!data || attempt > (data.times ?? attempt) || (data.relents && isLastAttempt)) return undefined;
   // A handler that has timed out must not keep the process from ending.
-  if (data.sleep) await sleep(data.sleep * 1000, undefined, { ref: false, signal });
-  while (data.lasts && !event.isStopping) await sleep(20, undefined, { ref: false, signal });
-  while (data.hold && !existsSync(data.hold)) await sleep(20, undefined, { ref: false, signal });
+  if (data.sleep) await sleep(data.sleep * 1000, undefined, { ref: false, signal: event.signal });
+  while (data.lasts && !event.isStopping) await sleep(20, undefined, { ref: false });
+  while (data.hold && !existsSync(data.hold)) await sleep(20, undefined, { ref: false, signal: event.signal });
   while (data.hang && !existsSync(data.hang)) await sleep(20, undefined, { ref: false });
   if (data.do === "fail") throw new Error("told to fail");
   if (data.do === "reject") throw new Rejected("told to reject");
@@ -239,7 +251,9 @@ function unprintable(): Error {
 }
 
 function effect(event: Ordered, batch: number): Effect {
-  const seen = event.data?.show ? show(event) : (event.data?.context && tenant.getStore()) || null;
+  const seen = event.data?.show
+    ? show(event)
+    : (event.data?.context && tenant.getStore()) || event.data?.number?.toString() || null;
   return { consumer: WORKER_CONSUMER, eventId: event.id, worker: WORKER_NAME, attempt: event.attempt, batch, seen };
 }
 

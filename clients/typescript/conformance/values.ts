@@ -41,14 +41,14 @@ const odd = (sent: unknown, meant = sent): Sample => ({ sent, meant, isOdd: true
 function id(): Sample {
   const number = below(2 ** 31) - 1000;
   if (below(12) > 0) return pick([usual(word()), usual(number, `${number}`), usual(2n ** 64n, "18446744073709551616")]);
-  return pick([usual(2 ** 53, "9007199254740992"), usual("a\ud83d", "a\ufffd"), odd("a\nb"), odd(true), odd([1])]);
+  return pick([odd(2 ** 53), usual("a\ud83d", "a\ufffd"), odd("a\nb"), odd(true), odd([1])]);
 }
 
 function oddValue(): Sample {
-  const containers = [new Map([["a", 1]]), new Set([1]), new Uint8Array(1), Promise.resolve(1), new Error("no"), /a/];
-  const lossy = pick([...containers, Number.NaN, Infinity, new Date(Number.NaN)]);
+  const containers = [new Map([["a", 1]]), new Set([1]), Promise.resolve(1), new Error("no")];
+  const lossy = pick([new Uint8Array(1), /a/, Number.NaN, Infinity, new Date(Number.NaN)]);
   // As a member, it arrives as JSON writes it. test/values.ts requires the warning, which comes only once.
-  return pick([usual({ lossy }, JSON.parse(JSON.stringify({ lossy }))), odd(pick([1n, "\0", "\ud83d"]))]);
+  return pick([usual({ lossy }, JSON.parse(JSON.stringify({ lossy }))), odd(pick([...containers, "\0", "\ud83d"]))]);
 }
 
 function value(depth = 0): Sample {
@@ -56,10 +56,12 @@ function value(depth = 0): Sample {
   if (kind === 0) return oddValue();
   if (kind < 25) {
     const date = new Date(below(2 ** 31) * 1001);
-    const numbers = [below(2 ** 31), -below(10 ** 6) / 100, Number.MAX_SAFE_INTEGER, 1e23, 5e-324, 0.1 + 0.2];
+    const numbers = [below(2 ** 31), -below(10 ** 6) / 100, Number.MAX_SAFE_INTEGER, 2n ** 64n + 1n, 5e-324, 0.1 + 0.2];
     return pick([
       usual(date, date.toJSON()),
       usual(pick(numbers)),
+      // PostgreSQL writes all digits of a number.
+      usual(1e23, 10n ** 23n),
       usual(`${text()}\n`),
       usual(pick([null, true, ""])),
     ]);

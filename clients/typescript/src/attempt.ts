@@ -5,15 +5,14 @@ import { callWrapped, type Wrapper } from "./around.js";
 import type { Database, PoolUsage, TransactionPlan, Work } from "./database.js";
 import { explainAborted } from "./driver.js";
 import { ConnectionLost, findCause, isPoolTimeout, NotClaimed, SQLSTATE, sqlstate, TimedOut } from "./errors.js";
-import { type ActiveEvent, activate, type Event, type EventWithoutTransaction } from "./event.js";
+import { type ActiveEvent, activate, type Event, type EventWithoutTransaction, withRoundedIntegers } from "./event.js";
 import { Guard } from "./guard.js";
 import type { Handler } from "./handlers.js";
 import { allowSlowReading } from "./keepalives.js";
-import { withBigints } from "./large-integers.js";
 import type { Claim } from "./protocol.js";
 import { checkPayloads } from "./schema.js";
 import { query, type Row, senderOf } from "./sql.js";
-import { notOpened, OPEN_LIMIT, TimeLimit } from "./time-limit.js";
+import { atMost, notOpened, OPEN_LIMIT, OVERTIME, TimeLimit } from "./time-limit.js";
 
 /** What all attempts of a worker share. */
 export interface Surroundings<Tx> {
@@ -24,6 +23,8 @@ export interface Surroundings<Tx> {
   connections?: TransactionPlan["connections"];
   /** Is told that a claim has succeeded. */
   onClaimed?(): void;
+  /** Is told that a handler without a transaction has timed out, and that its event waits for the call. */
+  onOvertime?(): void;
   /** Runs `work` in the span of these events. */
   traced: (events: readonly Event[], work: () => Promise<void>) => Promise<void>;
 }
@@ -43,6 +44,9 @@ export class Attempt<Tx> {
   #isCommitted = false;
   #unfinished: Promise<unknown> | undefined;
   #current: Event | undefined;
+  #openTransactions = 0;
+  /** Set when a handler without a transaction has timed out. `end` is on the clock of `performance`. */
+  #overtime: { error: TimedOut; end: number } | undefined;
 
   constructor(surroundings: Surroundings<Tx>, handler: Handler, events: readonly Event[], claim: Claim) {
     this.#surroundings = surroundings;
@@ -67,10 +71,12 @@ export class Attempt<Tx> {
   }
 
   get signal(): AbortSignal {
+    this.#noticeTimeout();
     return this.#limit.signal;
   }
 
   get isStopping(): boolean {
+    this.#noticeTimeout();
     return this.#limit.aborted || this.#surroundings.isStopping(this.#events);
   }
 
@@ -110,12 +116,11 @@ export class Attempt<Tx> {
   }
 
   async #runWithoutTransaction(): Promise<void> {
-    await this.#tryClaim();
+    if (!(await this.#tryClaim())) return await this.#commit(async () => {});
     let own: Promise<void> | undefined;
-    const event: EventWithoutTransaction<Tx> = {
+    const event: Omit<EventWithoutTransaction<Tx>, "signal"> = {
       isLastAttempt: false,
       ...(this.#events[0] as Event),
-      signal: this.#limit.signal,
       read: (work) => this.#transact(READ_ONLY, async (tx) => work(tx)),
       transaction: (work) => {
         if (own) return Promise.reject(new Error(SECOND_TRANSACTION));
@@ -126,25 +131,37 @@ export class Attempt<Tx> {
       },
     };
     Object.defineProperty(event, "isStopping", { get: () => this.isStopping });
+    Object.defineProperty(event, "signal", { get: () => this.signal, enumerable: true });
     try {
       this.#startHandlerClock();
-      await this.#limit.race(this.#call(event, undefined));
+      await this.#limit.race(this.#call(event as EventWithoutTransaction<Tx>, undefined));
     } catch (error) {
       // A transaction that the handler has left behind must not commit after this failure.
       this.#limit.expire(error);
-      throw error;
+      if (!this.#overtime || this.#isCommitted) throw error;
+      // The retry would repeat a call that may still succeed.
+      if (this.#unfinished) await atMost(Math.max(this.#overtime.end - performance.now(), 0), this.#unfinished);
+      throw this.#overtime.error;
     }
     // If the handler has caught the failure of its transaction, its answer is not stored. So that is a failed attempt.
     await (own ?? this.#commit(async () => {}));
   }
 
-  /** Keeps a handler from calling other services again and again while its event cannot be marked as done. */
-  async #tryClaim(): Promise<void> {
+  /**
+   * Keeps a handler from calling other services again and again while its event cannot be marked as done. Returns
+   * false if the inbox knows the event.
+   */
+  async #tryClaim(): Promise<boolean> {
     this.#startClaimClock();
-    await this.#transact(this.#claim.trial, () => Promise.reject(END_OF_TRIAL)).catch((error) => {
+    let isNew = true;
+    await this.#transact(this.#claim.first, (_, [row]) => {
+      isNew = this.#newEvents(row).length > 0;
+      return Promise.reject(END_OF_TRIAL);
+    }).catch((error) => {
       if (findCause(error, "NotClaimed")) throw error;
     });
     this.#surroundings.onClaimed?.();
+    return isNew;
   }
 
   /** Claims the events, and gives `work` those that have not taken effect yet, if there are any. */
@@ -189,12 +206,15 @@ export class Attempt<Tx> {
     };
     for (let isLastTry = false; ; isLastTry = true) {
       limit.throwIfEnded();
+      this.#openTransactions++;
       try {
         return await limit.race(this.#surroundings.database.transaction(plan, limitedWork));
       } catch (error) {
         limit.throwIfAborted();
         if (isOpen) throw error;
         if (isLastTry || sqlstate(error) === SQLSTATE.claimedByAnother) throw new NotClaimed(error);
+      } finally {
+        this.#openTransactions--;
       }
     }
   }
@@ -202,8 +222,8 @@ export class Attempt<Tx> {
   /** Runs the user's code: the wrapper, the schema and the handler. */
   async #call(events: ActiveEvent | ActiveEvent[], tx: Tx | undefined): Promise<void> {
     const { run, schema, bigints } = this.#handler;
-    const exact = (event: ActiveEvent) => (bigints ? withBigints(event) : event);
-    const input = Array.isArray(events) ? events.map(exact) : exact(events);
+    const asWanted = (event: ActiveEvent) => (bigints ? event : withRoundedIntegers(event));
+    const input = Array.isArray(events) ? events.map(asWanted) : asWanted(events);
     const { wrapper } = this.#surroundings;
     const handle = async () => await run(schema ? await checkPayloads(schema, input) : input, tx);
     // `enterWith` of an AsyncLocalStorage changes the current resource, which other events may share.
@@ -230,8 +250,20 @@ export class Attempt<Tx> {
     const { timeout } = this.#handler;
     this.#limit.restart(timeout, () => {
       const hint = this.#fullPoolHint();
-      return new TimedOut(`the handler ran for more than its timeout of ${timeout} ms${hint && `; ${hint}`}`);
+      const error = new TimedOut(`the handler ran for more than its timeout of ${timeout} ms${hint && `; ${hint}`}`);
+      if (this.#handler.transaction || this.#isCommitted || this.#overtime) return error;
+      this.#overtime = { error, end: performance.now() + OVERTIME };
+      this.#surroundings.onOvertime?.();
+      if (this.#limit.hasSignal || this.#openTransactions > 0) return error;
+      // A call that cannot notice its timeout does all of its work, so it may still commit.
+      this.#limit.restart(OVERTIME, () => error);
+      return undefined;
     });
+  }
+
+  /** A handler that learns of its timeout may return before its work is done. */
+  #noticeTimeout(): void {
+    if (this.#overtime) this.#limit.expire(this.#overtime.error);
   }
 
   /** The commit can run deferred triggers, or wait for a statement of the handler, which the server ends first. */

@@ -4,6 +4,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { checkDelay } from "./due-time.js";
 import type { Event } from "./event.js";
 import { handle } from "./handle.js";
+import { parseExactly } from "./large-integers.js";
 import { COLUMNS } from "./new-event.js";
 import { type Publication, publications } from "./publish.js";
 import { explainTable, published } from "./published.js";
@@ -137,7 +138,9 @@ class TestClock implements Clock {
     if (this.#recording.size === 0) return [];
     const rows = await query(senderOf(this.#db), SELECT, [[...this.#recording.keys()].join()]).catch(explainSetup);
     const waiting = rows.map((row) => {
-      const { dueAt, remaining, every, period, ...timer } = JSON.parse(row.timer as string);
+      const { dueAt, remaining, every, period, ...timer } = parseExactly(row.timer as string) as ReturnType<
+        typeof JSON.parse
+      >;
       // A delay counts in full, so that the result does not depend on how fast the test runs.
       const wait = every ? period : (this.#recording.get(timer.id) ?? Math.max(remaining, 0));
       const moment = this.#moments.get(timer.id) ?? (this.#began.get(timer.id) ?? this.#passed) + wait;

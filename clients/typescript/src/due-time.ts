@@ -18,7 +18,10 @@ export interface TimerOptions {
   zone?: string | undefined;
   /** Tells apart several timers of one type and aggregate. */
   key?: string | undefined;
-  /** With `false`, a timer that exists already stays, and its id is returned. Default: true. */
+  /**
+   * By default, a timer replaces the one that waits, but a different payload without a `key` is an error. `true` allows
+   * that. With `false`, the waiting timer stays, and its id is returned.
+   */
   replace?: boolean | undefined;
 }
 
@@ -150,7 +153,7 @@ function timeText(at: unknown): string {
 function checkUnit(text: string): string {
   const time = Date.parse(text);
   if (time > 0 && time < YEAR && Date.now() > YEAR) {
-    warnOnce("option at is in 1970, like a timestamp in the wrong unit, expected new Date(milliseconds)");
+    throw new RangeError("option at is in 1970, like a timestamp in the wrong unit, expected new Date(milliseconds)");
   }
   return text;
 }

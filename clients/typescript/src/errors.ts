@@ -177,8 +177,9 @@ const REASON_LENGTH = 1000;
 
 /** Describes an error and its causes in one line. What a schema has said about `payloads` gets none of their values. */
 export function reason(error: unknown, payloads?: unknown): string {
-  const messages = chain(error).flatMap((link) => messageOf(link, payloads) || []);
-  // Each gets its share, because Drizzle puts the whole statement before the server's message.
+  const code = sqlstate(error);
+  const messages = chain(error).flatMap((link) => withoutValues(messageOf(link, payloads), code) || []);
+  // Each gets its share, because the outer messages can be long.
   const share = Math.floor(REASON_LENGTH / Math.max(messages.length, 1)) - 2;
   const parts = [...new Set(messages.length > 0 ? messages : [describe(error)])];
   const text = parts.map((part) => shorten(part.replace(/[\s\0]+/g, " ").trim(), share)).join(": ");
@@ -192,6 +193,19 @@ function messageOf({ message, issues }: Link, payloads: unknown): string {
   } catch {
     return "a schema has refused a value";
   }
+}
+
+/** Drizzle's message is the statement with its parameters, and Knex puts the statement before the server's message. */
+const STATEMENT = /^Failed query: .*|^\s*(?:select|insert|update|delete|merge|with|call)\b.*? - /is;
+/** Prisma 6 adds the detail, which quotes the row. */
+const DETAIL = /(?:\sDETAIL: |, detail: Some\().*/s;
+/** From the first quotation mark, in any of the server's languages, to the last one or else to the end. */
+const QUOTED = /["'«»](?:.*["'«»]|.*)/s;
+
+/** A data exception (class 22) also quotes the value. With 22023, waljet's own functions explain their arguments. */
+function withoutValues(message: string, code: string | undefined): string {
+  const text = (code ? message.replace(STATEMENT, "") : message).replace(/\nparams: .*/s, "").replace(DETAIL, "");
+  return code?.startsWith("22") && code !== "22023" ? text.replace(QUOTED, '"…"') : text;
 }
 
 /** Keeps both ends of a text, because Prisma quotes the caller's code before it says what is wrong. */

@@ -1,3 +1,5 @@
+import { hasLargeIntegers, parseExactly } from "./large-integers.js";
+
 /** An event, as it was published. */
 export interface Event<Data = unknown> {
   /** The same in each repeat, so it can be the idempotency key of a call to another service. */
@@ -81,10 +83,16 @@ export function withData(event: ActiveEvent, data: unknown): ActiveEvent {
   return Object.defineProperties({}, members) as ActiveEvent;
 }
 
+/** For a handler with `bigints: false`. */
+export function withRoundedIntegers(event: ActiveEvent): ActiveEvent {
+  const json = event.data === undefined ? "" : event.payload.toString();
+  return hasLargeIntegers(json) ? withData(event, JSON.parse(json)) : event;
+}
+
 export function parsePayload(payload: Buffer): unknown {
   if (payload.length === 0) return null;
   try {
-    return JSON.parse(payload.toString());
+    return parseExactly(payload.toString());
   } catch {
     return undefined;
   }

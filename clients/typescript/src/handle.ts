@@ -8,7 +8,7 @@ import { Savepoints } from "./savepoints.js";
 import type { Worker } from "./worker.js";
 
 /** A test has no dispatcher that issues tickets, and its database may lack the schema `waljet`. */
-const NO_CLAIM = { first: "SELECT 1", trial: "SELECT 1", last: undefined };
+const NO_CLAIM = { first: "SELECT 1", last: undefined };
 
 /**
  * Runs the worker's handlers on the events, one after the other, with the wrapper, schemas, time limits and rules of a

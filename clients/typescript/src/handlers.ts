@@ -24,10 +24,7 @@ export interface HandlerOptions<Data = unknown, RateText extends string = string
   group?: number | undefined;
   /** A schema of zod, valibot or the like. `event.data` is its output. A payload that does not fit is a dead letter. */
   schema?: Schema<Data> | undefined;
-  /**
-   * With true, an integer of the payload beyond 2^53 - 1 is a bigint in `event.data`. Otherwise it is a rounded number,
-   * and the worker warns of that unless the option is false.
-   */
+  /** An integer of the payload beyond 2^53 - 1 is a bigint in `event.data`. With false, it is a rounded number. */
   bigints?: boolean | undefined;
   /** The handler starts at most so often, in all workers together, such as `"10/s"`, `"600/min"` or `"500/d"`. */
   rate?: Rate<RateText> | undefined;
@@ -56,7 +53,7 @@ export interface Handler extends AfterFailure {
   batch: number | undefined;
   group: number | undefined;
   schema: Schema | undefined;
-  bigints: boolean | undefined;
+  bigints: boolean;
   rate: string | undefined;
   maxRunning: number | undefined;
   per: "tenant" | undefined;
@@ -108,7 +105,7 @@ export class Handlers {
       batch: batch === undefined ? undefined : checkLimit("batch", batch),
       group: group === null ? undefined : checkLimit("group", group),
       schema: schema === undefined ? undefined : checkSchema(schema),
-      bigints: options.bigints,
+      bigints: options.bigints ?? true,
       rate: rate === null ? undefined : checkRate(rate),
       maxRunning: maxRunning === null ? undefined : checkLimit("maxRunning", maxRunning),
       per: per ?? undefined,

@@ -1,19 +1,22 @@
 /** Writes the data of an event as JSON, and notices what `JSON.stringify` silently turns into `{}` or `null`. */
 
 import { isBoxedPrimitive, isDate, isMap, isNativeError, isSet, isTypedArray } from "node:util/types";
+import { stringifyExactly } from "./large-integers.js";
 import { warnOnce } from "./warnings.js";
 
 /** Returns null for an event without data. */
 export function payloadOf(type: string, data: unknown): string | null {
   let warning: string | undefined;
   // `value` is the result of `toJSON`, if the member has that method.
-  const payload = JSON.stringify(data, function (this: Record<string, unknown>, key: string, value: unknown) {
+  const payload = stringifyExactly(data, (holder, key, value) => {
     // A member that is a function is a method, and no data.
-    if (warning || (typeof value === "function" && key !== "" && !Array.isArray(this))) return value;
-    const loss = lossOf(value, typeof value === "object" ? this[key] : value);
-    if (loss && value === data && isLostWhole(value)) throw new TypeError(`the data of ${type} is ${loss}`);
-    if (loss) warning = `${placeOf(key)} of ${type} is ${loss}`;
-    return value;
+    if (typeof value === "function" && key !== "" && !Array.isArray(holder)) return;
+    const original = typeof value === "object" ? holder[key] : value;
+    const loss = lossOf(value, original);
+    if (!loss) return;
+    const message = `${placeOf(key)} of ${type} is ${loss}`;
+    if (isMistake(value, original, value === data)) throw new TypeError(message);
+    warning ??= message;
   });
   if (warning) warnOnce(warning);
   return payload ?? null;
@@ -23,10 +26,10 @@ export function isThenable(value: unknown): boolean {
   return typeof (value as { then?: unknown } | null | undefined)?.then === "function";
 }
 
-/** Nobody means that. But a member that is lost may be one that no handler needs, such as the cache of an entity. */
-function isLostWhole(data: unknown): boolean {
-  if (typeof data === "function" || typeof data === "symbol" || isThenable(data)) return true;
-  return (isMap(data) || isSet(data)) && data.size > 0 && Object.keys(data).length === 0;
+/** Other losses only get a warning. NaN depends on the data, and a member such as a cache may be one that nobody needs. */
+function isMistake(value: unknown, original: unknown, isWholePayload: boolean): boolean {
+  if (isWholePayload && (typeof value === "function" || typeof value === "symbol")) return true;
+  return isThenable(original) || isMap(value) || isSet(value) || isNativeError(value);
 }
 
 /** Only names of fields are shown. An index or an id would make a new warning each time. */

@@ -1,37 +1,53 @@
-/** The integers of a payload that `JSON.parse` may round, such as ids of 64 bits. */
+/** Reads and writes JSON with integers that a number would round, such as ids of 64 bits. */
 
 import { randomUUID } from "node:crypto";
-import { type ActiveEvent, type Event, withData } from "./event.js";
 
 /** An escape, a quote or a number. A pattern for whole strings would run out of stack on a long one. */
 const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
 
-/** Tells the strings that stand for integers from those of a payload. Node 20 does not give a reviver the digits. */
+/** Tells the strings that stand for integers from those of a payload. Node 20 has no other way to pass the digits. */
 const MARK = randomUUID();
+const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g");
 
-export function hasLargeIntegers(event: Event): boolean {
-  return quoteLargeIntegers(event) !== undefined;
+/** Like `JSON.parse`, but an integer beyond 2^53 - 1 becomes a bigint. */
+export function parseExactly(json: string): unknown {
+  const marked = markLargeIntegers(json);
+  return marked === undefined ? JSON.parse(json) : JSON.parse(marked, toBigint);
 }
 
-/** Returns the event with a bigint for each of them. */
-export function withBigints(event: ActiveEvent): ActiveEvent {
-  const json = quoteLargeIntegers(event);
-  return json === undefined ? event : withData(event, JSON.parse(json, unquote));
+export function hasLargeIntegers(json: string): boolean {
+  return markLargeIntegers(json) !== undefined;
 }
 
-/** Returns the payload with a marked string for each of them, or nothing if it has none. */
-function quoteLargeIntegers({ data, payload }: Event): string | undefined {
-  const json = data === undefined ? "" : payload.toString();
+/** Like `JSON.stringify`, but it writes a bigint as a number with all its digits. `inspect` gets all other values. */
+export function stringifyExactly(
+  data: unknown,
+  inspect: (holder: Record<string, unknown>, key: string, value: unknown) => void,
+): string | undefined {
+  let hasBigints = false;
+  const json: string | undefined = JSON.stringify(data, function (this: Record<string, unknown>, key, value) {
+    if (typeof value === "bigint") {
+      hasBigints = true;
+      return `${MARK}${value}`;
+    }
+    inspect(this, key, value);
+    return value;
+  });
+  return hasBigints ? json.replace(MARKED, "$1") : json;
+}
+
+/** Returns the JSON with a marked string for each large integer, or nothing if it has none. */
+function markLargeIntegers(json: string): string | undefined {
   if (!/\d{16}/.test(json)) return undefined;
   let isInString = false;
-  const quoted = json.replace(TOKEN, (token) => {
+  const marked = json.replace(TOKEN, (token) => {
     if (token === '"') isInString = !isInString;
-    const isLarge = !isInString && /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
+    const isLarge = !isInString && /^-?[1-9]\d*$/.test(token) && !Number.isSafeInteger(Number(token));
     return isLarge ? `"${MARK}${token}"` : token;
   });
-  return quoted.length > json.length ? quoted : undefined;
+  return marked.length > json.length ? marked : undefined;
 }
 
-function unquote(_: string, value: unknown): unknown {
+function toBigint(_: string, value: unknown): unknown {
   return typeof value === "string" && value.startsWith(MARK) ? BigInt(value.slice(MARK.length)) : value;
 }

@@ -22,7 +22,7 @@ export interface NewEvent extends EventDetails {
   type: string;
   /** Which one it is. The events of one aggregate keep their order. */
   aggregateId: Id;
-  /** The content, as `JSON.stringify` takes it. A member that this loses, such as a Map, gets a warning. */
+  /** The content, as `JSON.stringify` takes it, or with bigints. A Map, a Set, a Promise or an Error is refused. */
   data?: unknown;
 }
 
@@ -80,7 +80,9 @@ function checkText(name: string, text: string): string {
 /** Refuses what would put all events under one id, such as "undefined" or "[object Object]". */
 function idText(name: string, id: unknown): string {
   if (typeof id === "number" && Number.isFinite(id) && Math.abs(id) > Number.MAX_SAFE_INTEGER) {
-    warnOnce(`${name} is a number beyond 2^53 - 1, which may have lost digits, expected a string or a bigint`);
+    throw new RangeError(
+      `${name} is a number beyond 2^53 - 1, which may have lost digits, expected a string or a bigint`,
+    );
   }
   if ((typeof id === "string" && id !== "") || typeof id === "bigint" || Number.isFinite(id)) return String(id);
   if (typeof id === "object" && id !== null) {

@@ -7,6 +7,9 @@ import { type Event, parsePayload } from "./event.js";
 import type { Handler } from "./handlers.js";
 import { DEFAULT_ATTEMPTS, DEFAULT_RETRY_FOR } from "./limits.js";
 import { literal } from "./sql.js";
+import { OVERTIME } from "./time-limit.js";
+
+const LONGEST_TIMEOUT = 24 * 3600 * 1000;
 
 /** The least revision of a dispatcher. One with a lower revision would silently ignore options, such as a rate. */
 const REVISION = 6;
@@ -72,7 +75,8 @@ function entryOf(handler: Handler): HandlerEntry {
   const limits = { rate, burst, max_running: maxRunning, per, limit };
   const retries = { retry_for_ms: retryFor, attempts, backoff_ms: handler.backoff };
   const on_dead = handler.onDead === "pass" ? "pass" : undefined;
-  return { types, name, timeout_ms: timeout, batch, group, ...limits, ...retries, on_dead };
+  const timeout_ms = handler.transaction ? timeout : Math.min(timeout + OVERTIME, LONGEST_TIMEOUT);
+  return { types, name, timeout_ms, batch, group, ...limits, ...retries, on_dead };
 }
 
 export interface Answer {
@@ -184,19 +188,17 @@ export function declareStatement({ name, types, firstTypes, start, attempts, str
 export interface Claim {
   /** Begins the transaction. With an inbox, its column `is_new` has a boolean for each event. */
   first: string;
-  /** Begins a transaction that only shows whether the claim would succeed. */
-  trial: string;
   /** Allows the commit. Until then, the database refuses a COMMIT of the handler or of its library. */
   last: string | undefined;
 }
 
 export function claimOf({ ticket, events }: Task, options: { inbox: string | undefined; usesGuard: boolean }): Claim {
   const { inbox, usesGuard } = options;
-  const trial = `SELECT waljet.claim(${literal(ticket)}, ${usesGuard})`;
+  const claim = `SELECT waljet.claim(${literal(ticket)}, ${usesGuard})`;
   const last = usesGuard ? "CLOSE waljet_guard" : undefined;
-  if (inbox === undefined) return { first: trial, trial, last };
+  if (inbox === undefined) return { first: claim, last };
   // With a list of values, each size of a task would get an entry in pg_stat_statements.
   const ids = literal(JSON.stringify(events.map(({ id }) => id)));
   const calls = `SELECT waljet.first_time_exact(${literal(inbox)}, id) FROM json_array_elements_text(${ids}) id`;
-  return { first: `${trial}, ARRAY(${calls}) AS is_new`, trial, last };
+  return { first: `${claim}, ARRAY(${calls}) AS is_new`, last };
 }

@@ -10,7 +10,6 @@ import { unknownMember, warnOfUnknownOption } from "./options.js";
 import { type Queryable, query, type Sender, senderOf } from "./sql.js";
 import { newTimer, schedule } from "./timers.js";
 import { traceHeaders } from "./tracing.js";
-import { warnOnce } from "./warnings.js";
 
 export interface PublishManyOptions {
   /** Says that the events are the only write, so that they need no transaction. */
@@ -51,7 +50,7 @@ const MANY_ROWS = `
  * @param tx The transaction that changes the data: a client of pg, or a transaction of another library.
  * @param type The kind of aggregate and what has happened to it, such as `order.created`.
  * @param aggregateId Which one it is. The events of one aggregate keep their order.
- * @param data The content, as `JSON.stringify` takes it. A member that this loses, such as a Map, gets a warning.
+ * @param data The content, as `JSON.stringify` takes it, or with bigints. A Map, a Set, a Promise or an Error is refused.
  *   For a timer without data, pass `null`.
  */
 export async function publish(
@@ -63,9 +62,9 @@ export async function publish(
 ): Promise<string> {
   const options = optionsOf(given);
   if (given === undefined && isOptionsOfTimer(data)) {
-    warnOnce(
-      `the data of ${type} looks like the options of a timer, but the event is published at once. For a timer, write ` +
-        "publish(tx, type, id, null, { delay }); if it is the data, {} as the last argument ends this warning",
+    throw new TypeError(
+      `the data of ${type} looks like the options of a timer, but the event would be published at once. For a timer, write ` +
+        "publish(tx, type, id, null, { delay }); if it is the data, pass {} as the last argument",
     );
   }
   // Nothing is awaited before the insert. If the caller forgets `await`, its COMMIT would otherwise come first.

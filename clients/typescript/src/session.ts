@@ -18,6 +18,7 @@ import {
   type Terms,
 } from "./protocol.js";
 import { type Result, revoke } from "./task.js";
+import { atMost } from "./time-limit.js";
 
 // Times are in milliseconds.
 /** Half of what the protocol allows between two requests, since timers are late in a busy process. */
@@ -321,12 +322,4 @@ function nobodyAnswers(stream: string | undefined): string {
     `no dispatcher answers for stream "${stream}"; the stream has to exist, and to be in nats.stream or ` +
     "dispatch.streams of a running dispatcher; see `waljet status`"
   );
-}
-
-/** Waits until the promise settles in either way, or the time is over. */
-function atMost(milliseconds: number, promise: Promise<void>): Promise<void> {
-  return new Promise((resolve) => {
-    const timer = setTimeout(resolve, milliseconds);
-    void Promise.allSettled([promise]).then(() => resolve(clearTimeout(timer)));
-  });
 }

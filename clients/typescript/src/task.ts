@@ -5,7 +5,6 @@ import type { ClaimLog } from "./claim-log.js";
 import { findCause, isConnectionLost, reason, SQLSTATE, sqlstate, stackLines } from "./errors.js";
 import type { Event } from "./event.js";
 import type { Handler } from "./handlers.js";
-import { hasLargeIntegers } from "./large-integers.js";
 import type { Log } from "./log.js";
 import { type Answer, claimOf, type Task } from "./protocol.js";
 import { findRetryLater } from "./retry-later.js";
@@ -37,12 +36,15 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
     connections: task.connections,
     isStopping: (events) => task.isRevoked || isStopping(events),
     onClaimed: () => claims.succeeded(),
+    onOvertime: () =>
+      log.warn(
+        `${nameOf(task.events)}: the handler has run for ${handler.timeout} ms; its event waits until the call ends`,
+      ),
     traced: (events, work) => traced(name, events, work),
   };
   const attempt = new Attempt(surroundings, handler, task.events, claimOf(task, consumer));
   let answer: Answer = { task: task.id, outcome: "done" };
   try {
-    if (handler.bigints === undefined) warnOfRounding(log, handler, task);
     await attempt.run();
   } catch (error) {
     if (attempt.isCommitted) {
@@ -64,16 +66,6 @@ export function revoke(task: Task): void {
   if (task.isRevoked) return;
   task.isRevoked = true;
   for (const connection of task.connections ?? []) connection.cut?.();
-}
-
-function warnOfRounding(log: Log, { types }: Handler, { events }: Task): void {
-  const event = events.find(hasLargeIntegers);
-  if (!event) return;
-  log.warnRarely(
-    `the handler of ${types.join(", ")} gets a rounded number in event.data`,
-    `event ${event.id} has an integer beyond 2^53 - 1. Give the handler the option bigints: true to get it as a ` +
-      "bigint, or bigints: false if its last digits do not matter",
-  );
 }
 
 function answerFor(task: Task, error: unknown): Answer {
@@ -101,10 +93,10 @@ function asOwnFault(answer: Answer): Answer {
 
 function logFailure(log: Log, { events }: Task, answer: Answer, error: unknown): void {
   const stack = answer.outcome === "failed" ? stackLines(error) : "";
-  log.warn(`${nameOf(events, answer)}: ${answer.outcome.replace("_", " ")}: ${answer.reason}${stack}`);
+  log.warn(`${nameOf(events, answer.event)}: ${answer.outcome.replace("_", " ")}: ${answer.reason}${stack}`);
 }
 
-function nameOf(events: Event[], { event }: Answer): string {
+function nameOf(events: Event[], event?: number): string {
   const { id, type, attempt } = events[event ?? 0] as Event;
   if (event !== undefined) return `event ${id} (${type}, in a group of ${events.length})`;
   return events.length > 1 ? `${events.length} events in one transaction` : `event ${id} (${type}, attempt ${attempt})`;

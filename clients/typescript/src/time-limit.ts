@@ -12,7 +12,7 @@ export class TimeLimit implements GiveUpSignal {
   /** When the timer fires, and when the time is over, on the clock of `performance`. */
   #alarm = Number.POSITIVE_INFINITY;
   #deadline = Number.POSITIVE_INFINITY;
-  #late: (() => Error) | undefined;
+  #late: (() => Error | undefined) | undefined;
   #isCleared = false;
 
   /** For handlers. It is made when one asks for it, since most never do. */
@@ -20,6 +20,11 @@ export class TimeLimit implements GiveUpSignal {
     this.#controller ??= new AbortController();
     if (this.aborted) this.#controller.abort(this.reason);
     return this.#controller.signal;
+  }
+
+  /** Whether a handler has asked for `signal`. */
+  get hasSignal(): boolean {
+    return this.#controller !== undefined;
   }
 
   throwIfAborted(): void {
@@ -34,8 +39,8 @@ export class TimeLimit implements GiveUpSignal {
     this.#listeners = this.#listeners.filter((other) => other !== listener);
   }
 
-  /** Starts the clock again. `late` makes the error for the case that the time runs out. */
-  restart(milliseconds: number, late: () => Error): void {
+  /** Starts the clock again. When the time runs out, `late` returns the error, or else restarts the clock. */
+  restart(milliseconds: number, late: () => Error | undefined): void {
     this.throwIfEnded();
     this.#late = late;
     this.#deadline = performance.now() + milliseconds;
@@ -47,8 +52,11 @@ export class TimeLimit implements GiveUpSignal {
     clearTimeout(this.#timer);
     this.#alarm = this.#deadline;
     this.#timer = setTimeout(() => {
-      if (this.#deadline > this.#alarm) this.#setTimer(Math.max(Math.ceil(this.#deadline - performance.now()), 1));
-      else this.expire(this.#late?.());
+      if (this.#deadline > this.#alarm)
+        return this.#setTimer(Math.max(Math.ceil(this.#deadline - performance.now()), 1));
+      this.#alarm = Number.POSITIVE_INFINITY;
+      const error = this.#late?.();
+      if (error) this.expire(error);
     }, milliseconds);
   }
 
@@ -84,6 +92,17 @@ export class TimeLimit implements GiveUpSignal {
 
 /** For how many milliseconds a worker waits for a connection and its first statement, whatever `timeout` is. */
 export const OPEN_LIMIT = 10_000;
+
+/** After the timeout of a handler without a transaction, its event waits for at most so long until the call ends. */
+export const OVERTIME = 15 * 60_000;
+
+/** Waits until the promise settles in either way, or the time is over. */
+export function atMost(milliseconds: number, promise: Promise<unknown>): Promise<void> {
+  return new Promise((resolve) => {
+    const timer = setTimeout(resolve, milliseconds);
+    void Promise.allSettled([promise]).then(() => resolve(clearTimeout(timer)));
+  });
+}
 
 export function notOpened(limit = OPEN_LIMIT): Error {
   return new Error(`the pool or the server has not answered within ${limit / 1000} s`);

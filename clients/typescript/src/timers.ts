@@ -55,14 +55,14 @@ type NewTimer = Call & TimerNotice;
 /** Checks the options, and returns the timer for the event of this row. */
 export function newTimer(row: OutboxRow, options: TimerOptions & { table?: string | undefined }): NewTimer {
   const [id, aggregateType, eventType, ...others] = row;
-  const { key, replace = true, table, every, zone } = options;
+  const { key, replace, table, every, zone } = options;
   const due = every === undefined && zone === undefined ? dueTime(options) : undefined;
   const [first, ...last] = due ? [due.value] : rhythm(options);
   const timing = due
     ? `schedule(due_at => ${due.sql}`
     : "schedule_every(starts_at => $1::text::timestamptz, every => $11::text::interval, zone => $12";
   if (table !== undefined) throw new TypeError("option table is not for a timer, which goes to the relay's own outbox");
-  if (typeof replace !== "boolean")
+  if (replace !== undefined && typeof replace !== "boolean")
     throw new TypeError(`option replace is ${describe(replace)}, expected true or false`);
   const sql = `waljet.${timing},
     key => $2, replace => $3::text::boolean, id => $4::text::uuid, type => $5,
@@ -73,7 +73,15 @@ export function newTimer(row: OutboxRow, options: TimerOptions & { table?: strin
     delay: options.delay,
     // Most drivers drop the server's warnings, so the function leaves its warning in a setting.
     sql: due ? sql : `concat_ws(chr(10), ${sql}, current_setting('waljet.schedule_warning', true))`,
-    values: [first, checkKey(key), String(replace), id, `${aggregateType}.${eventType}`, ...others, ...last],
+    values: [
+      first,
+      checkKey(key),
+      replace?.toString() ?? null,
+      id,
+      `${aggregateType}.${eventType}`,
+      ...others,
+      ...last,
+    ],
   };
 }
 

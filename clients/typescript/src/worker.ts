@@ -34,7 +34,7 @@ export interface WorkerOptions extends AfterFailure {
   attempts?: number | undefined;
   /** Tenants take turns, so that the backlog of one does not delay the events of another. Default: false. */
   fair?: boolean | undefined;
-  /** After how many milliseconds an attempt has failed. Default: 30,000. */
+  /** After how many milliseconds an attempt has failed. Default: 30,000, and 300,000 with `transaction: false`. */
   timeout?: number | undefined;
   /** For how many milliseconds the event loop may be blocked before the worker loses its events. Default: 6,000. */
   maxSilence?: number | undefined;
@@ -131,7 +131,9 @@ export class Worker<Tx> {
   on(types: Types, handler: (input: never, tx: never) => unknown, options: HandlerOptions = {}): this {
     if (this.#run) throw new Error(`the worker of ${this.#name} is running: add all handlers before run()`);
     warnOfUnknownOption("on", options, HANDLER_OPTIONS);
-    const timeout = options.timeout ?? this.#options.timeout ?? 30_000;
+    // A call that times out may have had its effect, so a handler without a transaction gets longer.
+    const defaultTimeout = (options.transaction ?? true) ? 30_000 : 300_000;
+    const timeout = options.timeout ?? this.#options.timeout ?? defaultTimeout;
     const inherited = { timeout, ...checkAfterFailure(options, this.#afterFailure) };
     this.handlers.add([types].flat(), handler, { ...options, ...inherited, origin: callerOf(Worker.prototype.on) });
     if (this.#hasDeclared) {

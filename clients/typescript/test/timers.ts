@@ -46,9 +46,9 @@ testEach("a timer is set, replaced, kept and cancelled with the caller's transac
   await withClock(db, async (clock) => {
     const details = { tenantId: "acme", schemaVersion: 2, headers: { From: "Zoë" } };
     const old = await set({ delay: 0, tenantId: "acme" });
-    const id = await set({ at: "2130-01-05T11:00:00+01:00", ...details }, ["it's $1", "\\"]);
+    const id = await set({ at: "2130-01-05T11:00:00+01:00", replace: true, ...details }, ["it's $1", "\\"]);
     assert.notEqual(id, old);
-    assert.equal(await set({ at: new Date(0), replace: false }), id);
+    assert.equal(await set({ at: new Date(0), replace: false, tenantId: "acme" }), id);
     await set({ delay: HOUR, key: "other" });
     await undo((tx) => publish(tx, "order.line.late", 42, null, { delay: 1 }));
     await undo((tx) => cancel(tx, "order.line.late", 42));
@@ -57,7 +57,7 @@ testEach("a timer is set, replaced, kept and cancelled with the caller's transac
     const address = { type: "order.line.late", aggregateType: "order", aggregateId: "42", key: "" };
     const dueAt = new Date("2130-01-05T10:00:00Z");
     assert.deepEqual(await clock.timers(), [{ id, ...address, ...details, dueAt, data: ["it's $1", "\\"] }]);
-    await set({ at: new Date(0), ...details }, "due");
+    await set({ at: new Date(0), replace: true, ...details }, "due");
     assert.deepEqual(await sql(url, "TABLE outbox"), []);
     const fired = (await clock.advance(0)).map(({ data, tenantId, schemaVersion, headers }) => {
       return { data, tenantId, schemaVersion, headers: { From: headers.From } };

@@ -17,22 +17,18 @@ const tx = { query: () => assert.fail("a statement was sent") };
 
 const later = new Date(Date.now() + 3_600_000);
 
-test("data that looks like the options of a timer is published, with one warning", async (t) => {
-  const warning = watchWarnings(t);
+test("data that looks like the options of a timer is refused, unless options follow", async (t) => {
   const payloads = [{ delay: 15 }, { at: later }, { at: later.toJSON(), table: "12" }, { every: "month" }];
   for (const [n, data] of payloads.entries()) {
     const query = t.mock.fn(async (_sql: string, _values?: unknown[]) => ({ rows: [] }));
     await publish({ query }, `booking.made${n}`, 1, data, {});
-    assert.equal(warning(), "");
-    for (const id of [1, 2]) await publish({ query }, `booking.made${n}`, id, data);
-    assert.match(warning(), /looks like the options of a timer/);
-    const [sql, values] = query.mock.calls[2]?.arguments ?? [];
+    await assert.rejects(publish(tx, `booking.made${n}`, 1, data), /looks like the options of a timer/);
+    const [sql, values] = query.mock.calls[0]?.arguments ?? [];
     assert.ok(sql?.startsWith('INSERT INTO "public"."outbox"') && values?.includes(JSON.stringify(data)));
   }
   for (const data of [{ at: new Date() }, { at: "home" }, { delay: 5, flight: "A1" }, { key: "a" }, { tenantId: 7 }]) {
     await assert.rejects(publish(tx, "flight.landed", 1, data), SENT);
   }
-  assert.equal(warning(), "");
 });
 
 test("a time in the place of the options is refused", async () => {
@@ -42,7 +38,7 @@ test("a time in the place of the options is refused", async () => {
   }
 });
 
-test("a member that JSON loses gets a warning, and data that it loses whole is refused", async (t) => {
+test("a value that JSON loses is refused or gets a warning", async (t) => {
   const warning = watchWarnings(t);
   class Money {
     readonly #cents = 5;
@@ -50,12 +46,18 @@ test("a member that JSON loses gets a warning, and data that it loses whole is r
       return this.#cents;
     }
   }
-  const lost: [unknown, RegExp][] = [
+  const refused: [unknown, RegExp][] = [
     [Promise.resolve(1), /add await/],
     [new Map([["a", 1]]), /a Map/],
     [runInNewContext("new Set([1])"), /a Set/],
-    [new Uint8Array(2), /a Uint8Array/],
     [new Error("no"), /an Error/],
+  ];
+  for (const [value, problem] of refused) {
+    await assert.rejects(publish(tx, "a.b", 1, { first: Number.NaN, lines: [{ value }] }, { delay: 1 }), problem);
+    await assert.rejects(publishMany(tx, [{ type: "a.b", aggregateId: 1, data: { value } }]), problem);
+  }
+  const lost: [unknown, RegExp][] = [
+    [new Uint8Array(2), /a Uint8Array/],
     [new Date(Number.NaN), /invalid Date/],
     [Number.NaN, /is NaN/],
     [-Infinity, /is -Infinity/],
@@ -97,19 +99,19 @@ test("an unusual id, type, header or time gets a warning", async (t) => {
     [withOptions({ at: "2026-03-01T00:00:00+01:00", every: "5 minutes" }), /^$/],
     [withOptions({ at: "2026-03-01T00:00:00+01:00", every: "1 month", zone: "UTC" }), /^$/],
     [withOptions({ at: "2026-03-01T00:00:00+01:00", every: "1 month" }), /set zone/],
-    [() => publish(tx, "a.b", 2 ** 53), /lost digits/],
-    [withOptions({ tenantId: 1e21 }), /lost digits/],
     [() => publish(tx, "a.b", "\ud83d"), /valid Unicode/],
     [() => cancel(tx, "a.b", 1, { key: "\ud83d" }), /option key/],
     [() => publish(tx, "a.b ", 1), /white space/],
     [withOptions({ headers: { Ratio: Number.NaN } }), /left out/],
     [withOptions({ delay: later.getTime() }), /looks like a timestamp/],
-    [withOptions({ at: new Date(later.getTime() / 1000) }), /wrong unit/],
   ];
   for (const [call, expected] of calls) {
     await assert.rejects(call, SENT);
     assert.match(warning(), expected);
   }
+  await assert.rejects(publish(tx, "a.b", 2 ** 53), /lost digits/);
+  await assert.rejects(withOptions({ tenantId: 1e21 }), /lost digits/);
+  await assert.rejects(withOptions({ at: new Date(later.getTime() / 1000) }), /wrong unit/);
   await assert.rejects(publish(tx, "a.b", " "), /only blanks/);
   await assert.rejects(withOptions({ headers: Promise.resolve({}) }), /expected one such/);
 });
@@ -122,7 +124,7 @@ test("RetryLater takes a timestamp as a point in time", (t) => {
   assert.match(warning(), /looks like a timestamp/);
 });
 
-test("an integer of 64 bits is exact with the option bigints, and gets a warning without it", async (t) => {
+test("an integer of 64 bits is exact, unless the option bigints is false", async (t) => {
   const library = pgLibrary(await newDatabase());
   t.after(() => library.close());
   const id = 712345678901234567n;
@@ -132,9 +134,9 @@ test("an integer of 64 bits is exact with the option bigints, and gets a warning
     const seen: unknown[] = [];
     const schema = z.tuple([z.unknown(), z.bigint(), z.unknown()]);
     dispatcher.worker
-      .on("exact", ({ data }) => seen.push(data), { bigints: true, schema })
-      .on("batch", ([event]) => seen.push(event?.data), { bigints: true, batch: 2 })
-      .on("call", (event) => event.transaction(() => seen.push(event.data)), { bigints: true, transaction: false })
+      .on("exact", ({ data }) => seen.push(data), { schema })
+      .on("batch", ([event]) => seen.push(event?.data), { batch: 2 })
+      .on("call", (event) => event.transaction(() => seen.push(event.data)), { transaction: false })
       .on("rounded", ({ data }) => seen.push(data), { bigints: false })
       .on("unaware", ({ data }) => seen.push(data));
     await dispatcher.start();
@@ -142,9 +144,14 @@ test("an integer of 64 bits is exact with the option bigints, and gets a warning
     for (const type of ["exact", "batch", "call", "rounded", "unaware"])
       await dispatcher.run(type, type, [{ payload }]);
     const [exact, rounded] = [[others, id, { a: -id }], JSON.parse(payload)];
-    assert.deepEqual(seen, [others, exact, exact, exact, rounded, rounded]);
-    assert.deepEqual(dispatcher.log.join().match(/event \w+ has an integer/g), ["event unaware has an integer"]);
+    assert.deepEqual(seen, [others, exact, exact, exact, rounded, exact]);
   });
+});
+
+test("publish writes a bigint as a number with all its digits", async (t) => {
+  const query = t.mock.fn(async (_sql: string, _values?: unknown[]) => ({ rows: [] }));
+  await publish({ query }, "a.b", 1, { ids: [2n ** 64n, -5n], text: "5" });
+  assert.ok(query.mock.calls[0]?.arguments[1]?.includes('{"ids":[18446744073709551616,-5],"text":"5"}'));
 });
 
 test("a reason has the field but no value that a schema has refused", async (t) => {

@@ -48,6 +48,11 @@ pub(crate) struct ConformanceHandler {
 #[serde(default)]
 struct Orders {
     show: bool,
+    /// An integer to write into the effect.
+    number: Option<u64>,
+    /// A value for the actions `violate` and `miscast`.
+    secret: String,
+    timers: Vec<Value>,
     answer: bool,
     times: Option<u32>,
     relents: Option<bool>,
@@ -121,12 +126,20 @@ impl ConformanceHandler {
     pub(crate) async fn run(&self, tx: &mut dyn Sql, event: &Event, batch: usize) -> Result<()> {
         let orders = self.begin(event).await?;
         insert(tx, event, batch).await?;
+        for timer in &orders.timers {
+            // The crate does not publish, so a service calls the function.
+            let statement = "SELECT waljet.schedule('reminder.due', $1::text, t.at, t.payload, t.key, t.replace)::text
+                FROM json_to_record($2::json) AS t (at timestamptz, payload jsonb, key text, replace boolean)";
+            tx.send(statement, &[Some(event.original_id().to_owned()), Some(timer.to_string())]).await?;
+        }
         match orders.wait(event).await {
             "swallow" => drop(tx.send("SELECT 1/0", &[]).await),
             end @ ("commit" | "rollback") => {
                 drop(tx.send(end, &[]).await);
                 drop(insert(tx, event, batch).await);
             }
+            "violate" => tx.send("INSERT INTO effect (seen) VALUES ($1)", &[Some(orders.secret.clone())]).await?,
+            "miscast" => tx.send("SELECT $1::text::integer", &[Some(orders.secret.clone())]).await?,
             action => return orders.misbehave(action),
         }
         Ok(())
@@ -226,13 +239,14 @@ fn later(seconds: f64, pause: bool) -> RetryLater {
 async fn insert(tx: &mut dyn Sql, event: &Event, batch: usize) -> Result<()> {
     let statement = "INSERT INTO effect (consumer, event_id, worker, attempt, batch, seen)
         VALUES ($1, $2, $3, $4::integer, $5::integer, $6)";
+    let orders = Orders::of(event);
     let values = [
         Some(env::var("WORKER_CONSUMER")?),
         Some(event.original_id().to_owned()),
         Some(env::var("WORKER_NAME")?),
         Some(event.attempt().to_string()),
         Some(batch.to_string()),
-        Orders::of(event).show.then(|| fields(event).to_string()),
+        orders.show.then(|| fields(event).to_string()).or(orders.number.map(|number| number.to_string())),
     ];
     tx.send(statement, &values).await
 }

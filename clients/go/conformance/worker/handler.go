@@ -15,18 +15,27 @@ import (
 	"sync"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"example.com/waljet"
+	"example.com/waljet/waljetpgx"
 )
 
 // orders is the payload, which says what the handler is to do.
 type orders struct {
 	Show, Context, Answer, Afterwards, Pause bool
-	Do, Hold, Hang, Until                    string
+	Do, Hold, Hang, Until, Secret            string
 	Sleep, After                             seconds
 	Provider                                 int
 	Relents, Lasts                           bool
 	Times                                    *int
-	Read                                     any
+	Read, Number                             any
+	Timers                                   []struct {
+		Payload int
+		At      time.Time
+		Key     string
+		Replace bool
+	}
 	// Only test_go_drivers.py gives these orders. See query.
 	Query, Then string
 	Within      seconds
@@ -40,6 +49,11 @@ type Effect struct {
 	Consumer, EventID, Worker string
 	Attempt, Batch            int
 	Seen                      *string
+}
+
+var failingStatements = map[string]string{
+	"violate": "INSERT INTO effect (seen) VALUES ('%s')",
+	"miscast": "SELECT '%s'::text::integer",
 }
 
 type tenantKey struct{}
@@ -84,6 +98,12 @@ func (h handler[Tx]) batch(ctx context.Context, events []event, tx Tx) error {
 			err = h.query(ctx, tx, orders)
 		}
 		if err == nil {
+			err = setTimers(ctx, tx, e)
+		}
+		if statement, fails := failingStatements[orders.Do]; err == nil && fails {
+			err = h.Exec(ctx, tx, fmt.Sprintf(statement, orders.Secret))
+		}
+		if err == nil {
 			err = follow(ctx, e, orders)
 		}
 		if err != nil {
@@ -95,7 +115,8 @@ func (h handler[Tx]) batch(ctx context.Context, events []event, tx Tx) error {
 }
 
 func (h handler[Tx]) withoutTx(ctx context.Context, e event, db *waljet.Access[Tx]) error {
-	insert := func(tx Tx) error { return h.insert(ctx, tx, e, 1) }
+	// So that a call which has not noticed its timeout can still store its answer.
+	insert := func(tx Tx) error { return h.insert(context.WithoutCancel(ctx), tx, e, 1) }
 	orders, err := begin(e)
 	if err == nil && orders.Read == "write" {
 		err = db.Read(insert)
@@ -110,6 +131,17 @@ func (h handler[Tx]) withoutTx(ctx context.Context, e event, db *waljet.Access[T
 	}
 	if err == nil && orders.Afterwards {
 		err = errors.New("told to fail afterwards")
+	}
+	return err
+}
+
+func setTimers(ctx context.Context, tx any, e event) (err error) {
+	for _, timer := range e.Data.Timers {
+		message := waljet.Message{Type: "reminder.due", AggregateID: e.ID, Data: timer.Payload}
+		timing := waljet.Timing{At: timer.At, Key: timer.Key, Replace: timer.Replace}
+		if _, err = waljetpgx.Schedule(ctx, tx.(pgx.Tx), message, timing); err != nil {
+			break
+		}
 	}
 	return err
 }
@@ -155,6 +187,10 @@ func (h handler[Tx]) insert(ctx context.Context, tx Tx, e event, batch int) erro
 	}
 	if tenant, hasTenant := ctx.Value(tenantKey{}).(string); hasTenant && e.Data.Context {
 		effect.Seen = &tenant
+	}
+	if e.Data.Number != nil {
+		number := fmt.Sprint(e.Data.Number)
+		effect.Seen = &number
 	}
 	if e.Data.Show {
 		fields := show(e)

@@ -22,7 +22,7 @@ var (
 	errNoUTF8 = errors.New("it has a string that is no valid UTF-8; use a []byte for binary data")
 )
 
-// encode returns the payload as JSON. It warns if encoding/json loses a part, which may be one that no handler needs.
+// encode returns the payload as JSON. It refuses a value whose content encoding/json would lose.
 func encode(eventType string, data any) (json.RawMessage, error) {
 	payload, err := json.Marshal(data)
 	if err != nil {
@@ -31,45 +31,43 @@ func encode(eventType string, data any) (json.RawMessage, error) {
 	if !utf8.Valid(payload) {
 		return nil, errNoUTF8
 	}
-	if loss := checkKept(reflect.ValueOf(data), 0); loss != nil {
-		values.WarnOnce("a part of the data of %s is lost: %v", eventType, loss)
-	}
-	return payload, nil
+	return payload, checkKept(eventType, reflect.ValueOf(data), 0)
 }
 
-func checkKept(value reflect.Value, depth int) error {
+func checkKept(eventType string, value reflect.Value, depth int) error {
 	if !value.IsValid() || depth > deepestValue || writesItself(value) {
 		return nil
 	}
 	switch value.Kind() {
 	case reflect.String:
 		if !utf8.ValidString(value.String()) {
-			return errNoUTF8
+			// That depends on the data, so it must not fail the transaction.
+			values.WarnOnce("a part of the data of %s is lost: %v", eventType, errNoUTF8)
 		}
 	case reflect.Pointer, reflect.Interface:
-		return checkKept(value.Elem(), depth+1)
+		return checkKept(eventType, value.Elem(), depth+1)
 	case reflect.Slice, reflect.Array:
 		if value.Type().Elem().Kind() == reflect.Uint8 {
 			return nil
 		}
 		for n := range value.Len() {
-			if err := checkKept(value.Index(n), depth+1); err != nil {
+			if err := checkKept(eventType, value.Index(n), depth+1); err != nil {
 				return err
 			}
 		}
 	case reflect.Map:
 		for key, member := range value.Seq2() {
-			if err := errors.Join(checkKept(key, depth+1), checkKept(member, depth+1)); err != nil {
+			if err := errors.Join(checkKept(eventType, key, depth+1), checkKept(eventType, member, depth+1)); err != nil {
 				return err
 			}
 		}
 	case reflect.Struct:
-		return checkStruct(value, depth)
+		return checkStruct(eventType, value, depth)
 	}
 	return nil
 }
 
-func checkStruct(value reflect.Value, depth int) error {
+func checkStruct(eventType string, value reflect.Value, depth int) error {
 	hasPublicField := false
 	// These include the fields of embedded structs, as in JSON.
 	for _, field := range reflect.VisibleFields(value.Type()) {
@@ -78,7 +76,7 @@ func checkStruct(value reflect.Value, depth int) error {
 		if err != nil || !field.IsExported() || isFlattened(field) || isLeftOut(value.Type(), field.Index) {
 			continue
 		}
-		if err := checkKept(member, depth+1); err != nil {
+		if err := checkKept(eventType, member, depth+1); err != nil {
 			return err
 		}
 	}

@@ -49,7 +49,7 @@ type timerRow struct {
 	At      time.Time `json:"at,omitzero"`
 	Delay   float64   `json:"delay"`
 	Key     string    `json:"key"`
-	Replace bool      `json:"replace"`
+	Replace *bool     `json:"replace"`
 	Every   string    `json:"every,omitempty"`
 	Zone    string    `json:"zone,omitempty"`
 
@@ -66,7 +66,7 @@ func Schedule(ctx context.Context, tx adapter.Statements, message waljet.Message
 		return "", invalid(err)
 	}
 	text, err := json.Marshal(timerRow{
-		event, timing.At.UTC(), timing.Delay.Seconds(), timing.Key, !timing.KeepExisting, timing.Every, timing.Zone,
+		event, timing.At.UTC(), timing.Delay.Seconds(), timing.Key, replaceOf(timing), timing.Every, timing.Zone,
 		zoneOfStart(timing),
 	})
 	if err != nil {
@@ -129,6 +129,8 @@ func checkTiming(message waljet.Message, timing waljet.Timing) error {
 		return fmt.Errorf("the timer %s has a Table; remove it, since all timers go to the relay's first outbox", message.Type)
 	case timing.Delay != 0 && !timing.At.IsZero():
 		return fmt.Errorf("the timer %s has both Delay and At; expected one of them", message.Type)
+	case timing.Replace && timing.KeepExisting:
+		return fmt.Errorf("the timer %s has both Replace and KeepExisting; expected one of them", message.Type)
 	case timing.Every == "" && timing.Zone != "":
 		return fmt.Errorf("the timer %s has a Zone, which is for repeating timers; set Every", message.Type)
 	case timing.Every != "" && timing.Delay != 0:
@@ -146,6 +148,14 @@ func checkTiming(message waljet.Message, timing waljet.Timing) error {
 	}
 	values.WarnOfDelay("the Delay of "+message.Type, timing.Delay)
 	return values.CheckTime("the time At of "+message.Type, timing.At, timing.Every != "")
+}
+
+// replaceOf returns nil if the caller has not chosen.
+func replaceOf(timing waljet.Timing) *bool {
+	if !timing.Replace && !timing.KeepExisting {
+		return nil
+	}
+	return &timing.Replace
 }
 
 // zoneOfStart returns the zone of At, if the times depend on it and it is not UTC.

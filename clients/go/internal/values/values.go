@@ -96,7 +96,7 @@ func IsTimestamp(delay time.Duration) bool {
 	return fromNow >= -year && fromNow <= 20*year
 }
 
-// CheckTime refuses a time that JSON cannot hold. One in 1970 only gets a warning, since it can mean "at once".
+// CheckTime refuses a time that was made of a timestamp in the wrong unit.
 func CheckTime(what string, at time.Time, repeats bool) error {
 	const units = "time.Unix takes seconds, and time.UnixMilli takes milliseconds"
 	at = at.UTC()
@@ -104,7 +104,7 @@ func CheckTime(what string, at time.Time, repeats bool) error {
 		return fmt.Errorf("%s is in the year %d, which is out of range; %s", what, at.Year(), units)
 	}
 	if !repeats && at.Year() == 1970 && at.After(time.Unix(0, 0)) {
-		WarnOnce("%s is in the year 1970, and is due at once; %s", what, units)
+		return fmt.Errorf("%s is in the year 1970; %s", what, units)
 	}
 	return nil
 }

@@ -2,6 +2,8 @@
 
 A model can write a field under one name, and read it under another. Pydantic would then silently take the default.
 The payload keeps the written names, since other consumers depend on them. So the handler's side renames the members.
+
+Pydantic also makes a Decimal from a float, which has lost digits. So such a field gets its number as a string.
 """
 
 import dataclasses
@@ -12,6 +14,7 @@ import typing
 from collections import abc
 from contextlib import suppress
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any
 
 # The names and indexes that lead to a value in JSON.
@@ -47,7 +50,7 @@ def readable(model: type, payload: bytes) -> bytes | str:
     if not _needs_help_anywhere(model):
         return payload
     try:
-        return json.dumps(_renamed(model, json.loads(payload)))
+        return json.dumps(_renamed(model, json.loads(payload, parse_float=Decimal)), default=float)
     except (ValueError, RecursionError):
         # Pydantic says what is wrong with it.
         return payload
@@ -74,13 +77,24 @@ def _needs_help_anywhere(model: type) -> bool:
             continue
         seen.add(id(annotation))
         shape = _shape_of(annotation)
-        if shape and shape.needs_help:
+        if annotation is Decimal or (shape and shape.needs_help):
             return True
         pending += [member.annotation for member in shape.members] if shape else typing.get_args(annotation)
     return False
 
 
+def _wants_decimal(annotation: Any) -> bool:
+    annotation = _unwrapped(annotation)
+    if typing.get_origin(annotation) not in (typing.Union, types.UnionType):
+        return annotation is Decimal
+    choices = [_unwrapped(choice) for choice in typing.get_args(annotation)]
+    # Pydantic would choose `float` for the number, and `str` for its string.
+    return any(map(_wants_decimal, choices)) and not any(choice in (float, str, Any) for choice in choices)
+
+
 def _renamed(annotation: Any, value: Any) -> Any:
+    if isinstance(value, Decimal) and _wants_decimal(annotation):
+        return str(value)
     if not isinstance(value, dict | list):
         return value
     annotation = _unwrapped(annotation)
@@ -108,7 +122,10 @@ def _renamed_object(shape: _Shape, given: dict[str, Any]) -> dict[str, Any]:
         path = next((path for path in member.read_from if _has(given, path)), None)
         if path is not None and len(path) == 1:
             result[str(path[0])] = _renamed(member.annotation, given[str(path[0])])
-        elif path is None and member.written_as in given:
+        elif path is not None:
+            nested = functools.reduce(lambda container, step: container[step], path, typing.cast(Any, given))
+            _put(result, path, _renamed(member.annotation, nested))
+        elif member.written_as in given:
             _put(result, member.read_from[0], _renamed(member.annotation, given[member.written_as]))
     return result
 

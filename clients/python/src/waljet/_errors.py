@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from ._misfits import is_of_pydantic, problems_of
 from ._retry_later import RetryLater
+from ._row_values import without_values
 
 ENDED = "the handler has ended its transaction; remove that, the worker commits when the handler returns"
 CAUGHT = "the handler has caught an error of SQL, which ends the transaction; put a savepoint around the statement"
@@ -72,7 +73,7 @@ def describe(error: BaseException) -> str:
         # The text of a group says only how many errors it has.
         error = next(_members(error))
         # A handler has checked the payload itself. Pydantic's own text quotes the values.
-        whole = problems_of(error) if is_of_pydantic(error) else str(error)
+        whole = problems_of(error) if is_of_pydantic(error) else without_values(error)
         text = " ".join(whole[: 4 * LONGEST_REASON].replace("\0", " ").split())
     if not issubclass(type(error), Rejected | RetryLater | ConnectionLost) or not text:
         text = f"{type(error).__name__}: {text}".removesuffix(": ")

@@ -66,6 +66,7 @@ class Event(Generic[Data]):
     A long job can then save its progress, and raise `RetryLater`.
     """
 
+    _has_shown_stop: bool = field(default=False, init=False, repr=False, compare=False)
     _data: Any = field(default=_UNPARSED, init=False, repr=False, compare=False)
     _transactions: Transactions | None = field(default=None, init=False, repr=False, compare=False)
 
@@ -98,6 +99,21 @@ class Event(Generic[Data]):
         if self._transactions is None:
             raise RuntimeError(f"event.{method}() is for handlers with transaction=False; this one has tx")
         return self._transactions
+
+
+_IS_STOPPING = vars(Event)["is_stopping"]
+
+
+def _read_is_stopping(event: Event) -> bool:
+    """A handler that has seen True may return before its work is done, so the worker has to know of that."""
+    is_stopping: bool = _IS_STOPPING.__get__(event)
+    if is_stopping:
+        event._has_shown_stop = True
+    return is_stopping
+
+
+# A dataclass cannot have a property as a field, so this replaces the slot afterwards.
+Event.is_stopping = property(_read_is_stopping, _IS_STOPPING.__set__)  # type: ignore[assignment, misc]
 
 
 def _parse(payload: bytes) -> Any:

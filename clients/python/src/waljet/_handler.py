@@ -9,6 +9,12 @@ from typing import Any
 from ._event import Event
 from ._limits import AfterFailure, Limits, Retries
 
+# In seconds. A call that times out may have had its effect, so a handler without a transaction gets longer.
+DEFAULT_TIMEOUT = 30
+DEFAULT_TIMEOUT_WITHOUT_TRANSACTION = 300
+# After the timeout of such a handler, its event stays with this worker until the call ends, for at most so long.
+OVERTIME = 900
+
 
 @dataclass(frozen=True, slots=True)
 class Handler:
@@ -25,6 +31,8 @@ class Handler:
     retries: Retries
     after_failure: AfterFailure
     start: str | None
+    can_be_cancelled: bool
+    """Whether the user's function is `async def`. An adapter may run that in a thread, as a `def`."""
 
     def matches(self, type: str) -> bool:
         """Only for `waljet.testing`. In production the dispatcher chooses the handler."""

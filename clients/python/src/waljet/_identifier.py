@@ -55,17 +55,19 @@ def _text(value: object) -> str:
     if isinstance(value, enum.Enum) and isinstance(value, str | int):
         return str(value.value)
     # Otherwise 42.0 and 42 would be two aggregates.
-    if isinstance(value, float) and value.is_integer() and abs(value) <= LARGEST_EXACT_FLOAT:
+    if isinstance(value, float) and value.is_integer():
         return str(int(value))
     return str(value)
 
 
 def _problem(value: object) -> str | None:
-    """Describes a value whose text identifies nothing."""
+    """Describes a value whose text identifies nothing, or something else."""
     if isinstance(value, str | int | uuid.UUID | enum.Enum):
         return None
     if isinstance(value, float):
-        return None if math.isfinite(value) else f"the float {value}"
+        if not math.isfinite(value):
+            return f"the float {value}"
+        return "a float that may have lost digits" if abs(value) > LARGEST_EXACT_FLOAT else None
     if isinstance(value, decimal.Decimal):
         return None if value.is_finite() else f"the Decimal {value}"
     has_text = isinstance(value, tuple) or value.__class__.__str__ is not object.__str__
@@ -76,8 +78,6 @@ def _problem(value: object) -> str | None:
 def _oddity(value: object) -> str | None:
     """Describes a value whose text can serve as an id, but is probably not the one that was meant."""
     kind = f"a {type(value).__name__}"
-    if isinstance(value, float) and abs(value) > LARGEST_EXACT_FLOAT:
-        return "a float that may have lost digits"
     if isinstance(value, enum.Enum):
         return None if isinstance(value, str | int) else f"{kind}, whose name and value differ (pass its .value)"
     if isinstance(value, tuple):

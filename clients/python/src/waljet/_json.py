@@ -1,4 +1,4 @@
-"""Writes the data of an event as JSON, and warns of what arrives as something else."""
+"""Writes the data of an event as JSON, and notices what would arrive as something else."""
 
 import dataclasses
 import datetime
@@ -41,19 +41,20 @@ def _dumped(model: Any) -> object:
     written = model.model_dump(mode="json", by_alias=True)
     # Models can refer to each other in a circle, which a serializer of the user breaks.
     with suppress(RecursionError):
-        _warn_of_changes(model, written)
+        _check_changes(model, written)
     return written
 
 
-def _warn_of_changes(model: Any, written: object) -> None:
-    """Pydantic writes stars for a secret, and null for NaN in a field without a type. Both can be meant."""
+def _check_changes(model: Any, written: object) -> None:
+    """Pydantic writes stars for a secret, and null for NaN in a field without a type."""
     for place, value in _leaves(model, type(model).__name__):
         if isinstance(value, float) and not math.isfinite(value):
+            # That depends on the data, so it must not fail the transaction.
             warn_once(f"{place} in the data of the event is {value}, which JSON does not have; use None")
         # A serializer of the user may have written the secret itself.
         if _is_hidden(value) and any(text in (str(value), STARS) for _, text in _leaves(written, "")):
-            warn_once(
-                f"{place} in the data of the event is a {type(value).__name__}, so a handler gets only stars. "
+            raise TypeError(
+                f"{place} in the data of the event is a {type(value).__name__}, so a handler would get only stars. "
                 "To send its value, which the outbox and the stream then store, give the field a field_serializer "
                 "that returns get_secret_value(). To leave it out, give it a default and Field(exclude=True)"
             )

@@ -3,6 +3,8 @@
 import logging
 from contextlib import suppress
 
+from ._row_values import for_log
+
 _logger = logging.getLogger("waljet")
 
 # Types can be made of data, so the warnings that name them need a limit.
@@ -13,7 +15,7 @@ _warned: set[str] = set()
 def log(level: int, consumer: str, message: str, error: BaseException | None = None) -> None:
     """Never raises. A filter or handler of the user that fails must not keep a task from its answer."""
     try:
-        _logger.log(level, "%s: %s", consumer, message, exc_info=error)
+        _logger.log(level, "%s: %s", consumer, message, exc_info=None if error is None else for_log(error))
     except BaseException:
         # Most likely, the error could not be printed.
         with suppress(BaseException):

@@ -4,6 +4,7 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import json
 import types
 import typing
 import uuid
@@ -27,9 +28,9 @@ SCALARS: dict[object, tuple[tuple[type, ...], Callable[[Any], object]]] = {
     str: ((str,), str),
     int: ((int,), int),
     bool: ((bool,), bool),
-    float: ((float, int), float),
+    float: ((float, int, decimal.Decimal), float),
     types.NoneType: ((types.NoneType,), lambda value: value),
-    decimal.Decimal: ((str, int, float), lambda value: decimal.Decimal(str(value))),
+    decimal.Decimal: ((str, int, float, decimal.Decimal), lambda value: decimal.Decimal(str(value))),
     uuid.UUID: ((str,), uuid.UUID),
     datetime.datetime: ((str,), datetime.datetime.fromisoformat),
     datetime.date: ((str,), datetime.date.fromisoformat),
@@ -48,11 +49,18 @@ def parser(data: Any) -> Parser:
     """Raises TypeError at once for a type that no payload could be checked against."""
     if not isinstance(data, type) or not (hasattr(data, "model_validate_json") or dataclasses.is_dataclass(data)):
         raise TypeError(f"data is {data!r:.80}; expected a dataclass, or a model of Pydantic 2")
-    convert = _Converters().of(data) if dataclasses.is_dataclass(data) else None
+    converters = _Converters()
+    convert = converters.of(data) if dataclasses.is_dataclass(data) else None
 
     def parse(event: Event) -> object:
         try:
-            return convert(event.data, "") if convert else _validate(data, event.payload)
+            if convert is None:
+                return _validate(data, event.payload)
+            value = event.data
+            # A float has only about 16 digits.
+            if converters.has_decimal and event.payload:
+                value = json.loads(event.payload, parse_float=decimal.Decimal)
+            return convert(value, "")
         except _Misfit as misfit:
             raise Rejected(f"the payload is no {data.__name__}: {misfit}") from None
         except (AssertionError, LookupError, TypeError) as error:
@@ -84,14 +92,16 @@ class _Converters:
 
     def __init__(self) -> None:
         self._known: dict[type, Converter] = {}
+        self.has_decimal = False
 
     def of(self, annotation: Any) -> Converter:
         origin, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
         if annotation in (Any, object):
-            return lambda value, place: value
+            return lambda value, place: _with_floats(value) if self.has_decimal else value
         if isinstance(annotation, typing.NewType):
             return self.of(annotation.__supertype__)
         if annotation in SCALARS:
+            self.has_decimal |= annotation is decimal.Decimal
             return _scalar(annotation.__name__, *SCALARS[annotation])
         if origin is typing.Literal:
             return _choice([(choice, choice) for choice in arguments])
@@ -161,6 +171,15 @@ class _Converters:
         return convert
 
 
+def _with_floats(value: object) -> object:
+    """Returns what `json.loads` gives by default, for a field that is no Decimal."""
+    if isinstance(value, list):
+        return [_with_floats(item) for item in value]
+    if isinstance(value, dict):
+        return {name: _with_floats(member) for name, member in value.items()}
+    return float(value) if isinstance(value, decimal.Decimal) else value
+
+
 def _dropped_members(annotation: Any, value: object) -> int:
     """In a union, an object also fits a dataclass that has only some of its members."""
     if not isinstance(value, dict) or not dataclasses.is_dataclass(annotation):
@@ -183,6 +202,7 @@ def _choice(choices: list[tuple[object, object]]) -> Converter:
     """Each choice is a value of JSON, and what it becomes."""
 
     def convert(value: Any, place: str) -> object:
+        value = _with_floats(value)
         for written, result in choices:
             if type(value) is type(written) and value == written:
                 return result

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+from ._checks import DAY
 from ._event import Event
-from ._handler import Handler
+from ._handler import OVERTIME, Handler
 from ._settings import DEFAULT_SILENCE, Settings
 from ._task import Answer, Consumer, Task
 
@@ -64,8 +65,9 @@ def read_reply(body: bytes, consumer: Consumer, handlers: Sequence[Handler]) -> 
 
 
 def _offer(handler: Handler) -> dict[str, object]:
+    timeout = handler.timeout if handler.transaction else min(handler.timeout + OVERTIME, DAY)
     offer: dict[str, object]
-    offer = {"types": [handler.pattern], "timeout_ms": round(handler.timeout * 1000), "batch": handler.batch or 1}
+    offer = {"types": [handler.pattern], "timeout_ms": round(timeout * 1000), "batch": handler.batch or 1}
     if handler.group:
         offer["group"] = handler.group
     offer |= handler.limits.given() | handler.retries.given() | handler.after_failure.given()

@@ -114,7 +114,8 @@ def publish(
         zone: The time zone whose calendar counts the days and months of `every`, such as "Europe/Berlin". A new
             schedule takes the `ZoneInfo` of `at` by default, or else UTC.
         key: There is one timer for each type, aggregate, key and tenant.
-        replace: By default, a timer replaces the one that waits. With False, that one stays, and its id is returned.
+        replace: By default, a timer replaces the one that waits, but a different payload without a `key` is an error.
+            True allows that. With False, the waiting timer stays, and its id is returned.
         alone: Says that the event is the only write. Otherwise, a call outside of a transaction gives a
             `PublishedAloneWarning`.
         table: Another outbox with the same columns, such as `billing.outbox`.

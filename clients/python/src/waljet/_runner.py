@@ -112,6 +112,8 @@ class Runner:
         now = time.monotonic()
         with self._lock:
             for task in list(self._running):
+                if task.begin_overtime(now) and task in self._coroutines:
+                    self._coroutines[task].cancel()
                 answer = task.abandon_if_late(now, only_in_handler=was_blocked)
                 if answer is None:
                     continue

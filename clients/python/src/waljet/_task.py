@@ -28,7 +28,7 @@ from ._errors import (
     sqlstate,
 )
 from ._event import Event
-from ._handler import Handler
+from ._handler import OVERTIME, Handler
 from ._keepalives import allow_slow_reading
 from ._log import log
 from ._retry_later import RetryLater
@@ -83,11 +83,11 @@ class Task:
     def __init__(self, consumer: Consumer, id: str, ticket: str, handler: Handler, events: list[Event]) -> None:
         self.id, self.handler = id, handler
         self.received_at = time.monotonic()
-        # It guards the next three. Otherwise the handler could be blamed for the deadline of the phase before it.
+        # It guards the next four. Otherwise the handler could be blamed for the deadline of the phase before it.
         self._lock = threading.Lock()
         self.phase = Phase.CLAIM
         self._deadline = math.inf
-        self.abandoned = False
+        self.abandoned = self._is_in_overtime = False
         self._watch = _watch.Watch(consumer.loop)
         self._consumer, self._events = consumer, events
         self._access = Access(consumer.database, handler.asynchronous)
@@ -131,6 +131,25 @@ class Task:
         if not self._is_revoked and not self._watch.has_committed:
             self._is_revoked = True
             self._watch.cut_connections()
+
+    def begin_overtime(self, now: float) -> bool:
+        """Asks a late handler without a transaction to stop, and returns whether it has done so just now.
+
+        The task is not answered before the call ends, because the retry would repeat a call that may still succeed.
+        """
+        if self.handler.transaction or self._watch.has_committed:
+            return False
+        with self._lock:
+            if now < self._deadline or self.phase is not Phase.HANDLER or self._is_in_overtime:
+                return False
+            self._is_in_overtime, self._deadline = True, now + OVERTIME
+        self.announce_stop()
+        self._pool_hint = self._hint_for_full_pool()
+        if self.handler.can_be_cancelled or self._has_claim or self._open_readings:
+            self._watch.interrupt()
+        waits = f"the handler has run for {self.handler.timeout:g} s; its event waits until the call ends"
+        log(logging.WARNING, self._consumer.name, f"{self._names()}: {waits}")
+        return True
 
     def abandon_if_late(self, now: float, *, only_in_handler: bool) -> Answer | None:
         """Returns the answer for a task that has missed its deadline. If it goes on, it does not commit."""
@@ -181,14 +200,16 @@ class Task:
         # If the event cannot be claimed, it comes again. Without this trial, a handler would send a mail each time.
         with suppress(_TrialIsOver):
             self._enter(Phase.CLAIM)
-            async with Claim(self._access, self._claim_sql, self._may_claim_again):
+            async with Claim(self._access, self._claim_sql, self._may_claim_again) as tx:
                 self._consumer.claims.succeeded()
+                events = await self._new_events(tx) if self._consumer.inbox else self._events
                 raise _TrialIsOver
-        for event in self._events:
+        for event in events:
             event._transactions = self
         self._enter(Phase.HANDLER)
         try:
-            await self.handler.call(self._events)
+            if events:
+                await self.handler.call(events)
         except _Leave:
             if not self._watch.has_committed:
                 raise
@@ -283,7 +304,7 @@ class Task:
 
     @asynccontextmanager
     async def _reading(self) -> AsyncIterator[object]:
-        if self.abandoned:
+        if self._must_leave():
             raise _Leave
         async with self._access.transaction() as tx:
             await self._access.execute(tx, allow_slow_reading(READ_ONLY, self.handler.timeout))
@@ -296,7 +317,7 @@ class Task:
     def _enter(self, phase: Phase) -> None:
         """Only the time in the handler counts against its limit."""
         with self._lock:
-            if self.abandoned:
+            if self._must_leave():
                 raise _Leave
             now = time.monotonic()
             if self.phase is Phase.HANDLER:
@@ -309,6 +330,13 @@ class Task:
             else:
                 self._deadline = now + DATABASE_PATIENCE
             self.phase = phase
+
+    def _must_leave(self) -> bool:
+        """A late handler that cannot have noticed its timeout has done all of its work, so it may still commit."""
+        return self.abandoned or (
+            self._is_in_overtime
+            and (self._watch.is_interrupted or any(event._has_shown_stop for event in self._events))
+        )
 
     def _hint_for_full_pool(self) -> str:
         pool = self._consumer.database.pool_usage()
@@ -336,6 +364,9 @@ class Task:
             return self._done_with_problem(f"raised {reason}", error)
         if self.phase is Phase.CLAIM:
             return self._not_claimed(reason, code)
+        if self._is_in_overtime:
+            too_long = f"the handler ran for more than {self.handler.timeout:g} s{self._pool_hint}"
+            return self._report("timed_out", too_long, logging.ERROR)
         if issubclass(type(error), ConnectionLost):
             return self._report("interrupted", reason)
         if (rejected := rejection(error)) is not None:

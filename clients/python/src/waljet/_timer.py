@@ -97,7 +97,7 @@ def timing(
     return values | {
         "at": None if at is None else _moment(type, at, repeats=every is not None),
         "key": checked_key(type, key),
-        "replace": "false" if replace is False else "true",
+        "replace": None if replace is None else str(replace).lower(),
     }
 
 
@@ -175,7 +175,7 @@ def _moment(type: str, at: object, *, repeats: bool) -> str:
     if at.utcoffset() is None:
         raise ValueError(f"the time of {type}, {at}, has no time zone; {expected}")
     if not repeats and datetime(1970, 1, 1, tzinfo=UTC) < at < datetime(1971, 1, 1, tzinfo=UTC) < datetime.now(UTC):
-        warn_once(f"the time of {type} is in 1970, like a timestamp in the wrong unit, and is due at once; {expected}")
+        raise ValueError(f"the time of {type} is in 1970, like a timestamp in the wrong unit; {expected}")
     if at.tzname() == "LMT":
         warn_once(f"the time of {type} has its zone's offset of the 19th century, as pytz gives it; use ZoneInfo")
     return at.isoformat()

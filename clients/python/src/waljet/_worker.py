@@ -15,7 +15,7 @@ from ._adapter import Adapter
 from ._checks import DAY, HOUR, check_count, check_flag, check_seconds, check_stream, check_switch
 from ._declaration import Declaration
 from ._errors import WorkerError, describe
-from ._handler import Handler, is_asynchronous, takes
+from ._handler import DEFAULT_TIMEOUT, DEFAULT_TIMEOUT_WITHOUT_TRANSACTION, Handler, is_asynchronous, takes
 from ._limits import AfterFailure, Limits, Retries
 from ._log import log, warn_once
 from ._names import check_consumer, check_pattern
@@ -46,7 +46,7 @@ class Worker:
         backoff: Seconds before the first retry. The pauses double, up to the larger of this and an hour.
         on_dead: With "pass", a dead letter does not hold back the later events of its aggregate, or its schedule.
         fair: Tenants take turns, so that the backlog of one does not delay the events of another.
-        timeout: Seconds after which a handler has failed.
+        timeout: Seconds after which a handler has failed. The default is 30, and 300 with `transaction=False`.
         start: Whether a consumer that does not exist yet begins with the stream's first event, or with new ones. The
             default is "first", with a warning if the consumer is about to get old events.
         inbox: Also remembers each event's id, so that an event which the stream gets again has no second effect.
@@ -68,7 +68,7 @@ class Worker:
         backoff: float | timedelta | None = None,
         on_dead: Literal["park", "pass"] = "park",
         fair: bool = False,
-        timeout: float = 30,
+        timeout: float | None = None,
         start: Literal["first", "new"] | None = None,
         inbox: bool = False,
         max_silence: float = DEFAULT_SILENCE,
@@ -80,7 +80,8 @@ class Worker:
         check_count("concurrency", concurrency, 1000)
         check_flag("fair", fair)
         check_switch("inbox", inbox)
-        check_seconds("timeout", timeout, 0.001, DAY)
+        if timeout is not None:
+            check_seconds("timeout", timeout, 0.001, DAY)
         check_seconds("max_silence", max_silence, DEFAULT_SILENCE, HOUR)
         if start not in (None, "first", "new"):
             raise ValueError(f"start is {start!r}; expected 'first' or 'new'")
@@ -164,6 +165,8 @@ class Worker:
         if batch is not None:
             check_count("batch", batch, 1000)
         seconds = self._timeout if timeout is None else timeout
+        if seconds is None:
+            seconds = DEFAULT_TIMEOUT if transaction else DEFAULT_TIMEOUT_WITHOUT_TRANSACTION
         check_seconds("timeout", seconds, 0.001, DAY)
         limits = Limits.checked(rate, max_running, per, burst, limit)
         rules = limits, Retries.checked(attempts, retry_for), self._after_failure.overridden(backoff, on_dead)
@@ -185,9 +188,8 @@ class Worker:
             for pattern in types:
                 if any(handler.pattern == pattern for handler in self._handlers):
                     raise ValueError(f"worker {self.name} has a handler for {pattern}; a second needs its own Worker")
-                self._handlers.append(
-                    Handler(pattern, name, checked, asynchronous, transaction, batch, group, seconds, *rules, start)
-                )
+                options = transaction, batch, group, seconds, *rules, start
+                self._handlers.append(Handler(pattern, name, checked, asynchronous, *options, asynchronous))
             if self._has_declared:
                 warn_once(
                     f"worker {self.name} got its handler for {name} after declare(), so it may skip such events until "

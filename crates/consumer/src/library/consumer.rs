@@ -56,13 +56,19 @@ pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<
     Ok(Consumer::new(nats.into().connect().await?, pool))
 }
 
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A call that is cancelled may have had its effect, so this outlasts the usual timeouts of providers and their clients.
+const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// A consumer that is being set up. It begins with [`run`](Self::run), [`run_batches`](Self::run_batches),
 /// [`call`](Self::call) or [`events`](Self::events).
 #[must_use = "it begins with `run`, `run_batches`, `call` or `events`"]
 pub struct Consumer<P> {
     requests: Requests,
     pool: P,
-    timeout: Duration,
+    timeout: Option<Duration>,
+    /// Whether the handler is that of `call`, which runs without a transaction.
+    is_call: bool,
     name: String,
     stream: Option<String>,
     subjects: Vec<String>,
@@ -92,6 +98,12 @@ pub struct Consumer<P> {
     stop: Option<BoxFuture<'static, ()>>,
 }
 
+impl<P> Consumer<P> {
+    fn time_limit(&self) -> Duration {
+        self.timeout.unwrap_or(if self.is_call { DEFAULT_CALL_TIMEOUT } else { DEFAULT_TIMEOUT })
+    }
+}
+
 impl<P> fmt::Debug for Consumer<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer").field("name", &self.name).field("subjects", &self.subjects).finish_non_exhaustive()
@@ -100,11 +112,11 @@ impl<P> fmt::Debug for Consumer<P> {
 
 impl<P: Pool + Clone> Consumer<P> {
     fn new(requests: Requests, pool: P) -> Self {
-        let retries = Retries::default();
         Self {
             requests,
             pool,
-            timeout: retries.quick_for,
+            timeout: None,
+            is_call: false,
             name: String::new(),
             stream: None,
             subjects: Vec::new(),
@@ -118,7 +130,7 @@ impl<P: Pool + Clone> Consumer<P> {
             attempts: None,
             team: Team::new(),
             claims: Arc::new(ClaimLog::new(Instant::now())),
-            limits: SchedulerLimits::new(DEFAULT_LANES, retries),
+            limits: SchedulerLimits::new(DEFAULT_LANES, Retries::default()),
             start: None,
             starts_at_first: false,
             is_declared: watch::Sender::new(false),
@@ -281,10 +293,10 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Sets how long a handler of `run` or `call` may take, 30 s unless set. Then it is cancelled, its connection
-    /// is closed, and the event is stored and tried again later.
+    /// Sets how long a handler of `run` or `call` may take. The default is 30 s for `run`, and five minutes for `call`.
+    /// Then it is cancelled, its connection is closed, and the event is stored and tried again later.
     pub fn timeout(mut self, time: Duration) -> Self {
-        self.timeout = time;
+        self.timeout = Some(time);
         self
     }
 
@@ -339,8 +351,14 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
+    /// Marks the handler as one without a transaction.
+    pub(crate) fn for_call(mut self) -> Self {
+        self.is_call = true;
+        self
+    }
+
     pub(crate) fn handlers(&self) -> Handlers<P> {
-        Handlers::new(self.pool.clone(), self.timeout, self.group.is_some(), self.claims.clone())
+        Handlers::new(self.pool.clone(), self.time_limit(), self.group.is_some(), self.claims.clone())
     }
 
     /// Returns the events, for services that open their own transactions.
@@ -433,7 +451,9 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Declares the consumer, and returns the task that runs the worker. There is none for an additional handler, or if
     /// the service has stopped.
     async fn start_worker(self, deliveries: mpsc::Sender<Delivery>) -> Result<Option<Engine>, Fault> {
-        let timeout_ms = Some((self.timeout.as_millis() as u64).max(1));
+        // A long timeout makes each call a long job, which holds up neither the position nor a handover.
+        let timeout = if self.is_call { self.time_limit().max(DEFAULT_CALL_TIMEOUT) } else { self.time_limit() };
+        let timeout_ms = Some((timeout.as_millis() as u64).max(1));
         let handler = HandlerSpec {
             types: self.types,
             timeout_ms,

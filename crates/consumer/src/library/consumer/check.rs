@@ -81,8 +81,8 @@ impl<P> Consumer<P> {
             "neither a subject nor a stream is set, expected for example `.subject(\"outbox.order.>\")`".to_owned()
         } else if !(1..=MAX_LANES).contains(&self.limits.lanes) {
             format!("`lanes` is {}, expected 1 to {MAX_LANES}", self.limits.lanes)
-        } else if self.timeout.is_zero() || self.timeout > MAX_HANDLER_TIMEOUT {
-            format!("`timeout` is {:?}, expected more than 0 and at most a day", self.timeout)
+        } else if self.time_limit().is_zero() || self.time_limit() > MAX_HANDLER_TIMEOUT {
+            format!("`timeout` is {:?}, expected more than 0 and at most a day", self.time_limit())
         } else if let Some(time) = retry_for.filter(|time| time.as_millis() == 0 || *time > MAX_RETRY_PERIOD) {
             format!("`retry_for` is {time:?}, expected a millisecond to a year")
         } else if let Some(time) = backoff.filter(|time| time.as_millis() == 0 || *time > MAX_RETRY_DELAY) {

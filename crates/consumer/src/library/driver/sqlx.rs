@@ -108,14 +108,15 @@ impl Consumer<PgPool> {
         G: AsyncFn(&mut Transaction<'_, Postgres>, &Event, T) -> Result<(), H>,
         H: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let handlers = &self.handlers();
+        let consumer = self.for_call();
+        let handlers = &consumer.handlers();
         let effect = &effect;
         let store = &store;
         let process = |mut delivery| async move {
             let ended = call_and_store(handlers, effect, store, &mut delivery).await;
             handlers.report(delivery, ended);
         };
-        handlers.each(self.events().await?, process).await
+        handlers.each(consumer.events().await?, process).await
     }
 }
 
