@@ -172,7 +172,9 @@ CREATE TABLE waljet.consumer_declaration (
     bound_role        text,
 
     former_types      jsonb            NOT NULL DEFAULT '[]',
-    recorded_since    timestamptz      DEFAULT now()
+    recorded_since    timestamptz      DEFAULT now(),
+
+    pause_notes       jsonb            NOT NULL DEFAULT '{}'
 );
 COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
 COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
@@ -183,6 +185,7 @@ COMMENT ON COLUMN waljet.consumer_declaration.stream IS 'The stream that its wor
 COMMENT ON COLUMN waljet.consumer_declaration.bound_role IS 'Only this role and its members may work for the consumer. NULL: every role of a worker.';
 COMMENT ON COLUMN waljet.consumer_declaration.former_types IS 'The types that were dropped, each with the events that it has covered.';
 COMMENT ON COLUMN waljet.consumer_declaration.recorded_since IS 'Types that were dropped before this time are unknown. NULL: all are known.';
+COMMENT ON COLUMN waljet.consumer_declaration.pause_notes IS 'For each of paused_types that was paused on the status page: by whom, when and why.';
 
 CREATE TABLE waljet.consumer_type (
     name               text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
@@ -1194,7 +1197,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 17, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 18, '0.7.0' $$;
 
 -- ==== Triggers ====
 

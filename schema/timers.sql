@@ -72,7 +72,8 @@ BEGIN
     -- Some drivers show only the message, so the command is not in the hint.
     IF NOT has_table_privilege('waljet.timer', 'DELETE') THEN
         RAISE insufficient_privilege USING MESSAGE = format(
-            'role %I may not use timers; let the owner of schema waljet run: waljet init --producer %1$I', current_user);
+            'role %I may not use timers; let the owner of schema waljet run: waljet init --timers --producer %1$I',
+            current_user);
     END IF;
     aggregate_type := split_part(type COLLATE "C", '.', 1);
     event_type := substr(type, length(aggregate_type) + 2);
@@ -143,11 +144,12 @@ END
 $$;
 
 -- Sets a timer, and returns the id of its event. There is one timer for each type, aggregate, key and tenant. If it
--- exists, it is replaced; with replace => false it stays, and its id is returned. In each case the caller holds the
--- timer, so it cannot fire before the caller's transaction has ended.
+-- exists, it is replaced. If its payload differs, that needs a key or replace => true. With replace => false it stays,
+-- and its id is returned. In each case the caller holds the timer, so it cannot fire before the caller's transaction has
+-- ended.
 CREATE OR REPLACE FUNCTION waljet.schedule(
     type text, aggregate_id text, due_at timestamptz, payload jsonb DEFAULT NULL,
-    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT NULL, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
     schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid
     LANGUAGE plpgsql VOLATILE
@@ -215,7 +217,7 @@ $$;
 -- a database that has an implicit cast to text.
 CREATE OR REPLACE FUNCTION waljet.schedule(
     type text, aggregate_id bigint, due_at timestamptz, payload jsonb DEFAULT NULL,
-    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT NULL, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
     schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid
     LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
@@ -227,7 +229,7 @@ CREATE OR REPLACE FUNCTION waljet.cancel(type text, aggregate_id bigint, key tex
 
 CREATE OR REPLACE FUNCTION waljet.schedule(
     type text, aggregate_id uuid, due_at timestamptz, payload jsonb DEFAULT NULL,
-    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT NULL, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
     schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid
     LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
@@ -239,7 +241,7 @@ CREATE OR REPLACE FUNCTION waljet.cancel(type text, aggregate_id uuid, key text 
 
 CREATE OR REPLACE FUNCTION waljet.schedule(
     type text, aggregate_id float8, due_at timestamptz, payload jsonb DEFAULT NULL,
-    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT NULL, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
     schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid
     LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
@@ -371,12 +373,12 @@ DECLARE
 BEGIN
     IF fault IS NOT NULL THEN
         RETURN fault;
-    ELSIF encode(convert_to(type, 'UTF8'), 'hex') COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
-        warning := 'its type begins or ends with a space';
     -- The start of a repeating timer only fixes its rhythm.
     ELSIF timer.every IS NULL AND timer.due_at > '1970-01-01 00:00+00' AND timer.due_at < '1971-01-01 00:00+00' THEN
-        warning := 'due_at is in 1970, like a delay or a number in the wrong unit, so it is due at once; expected a time '
-            'such as now() + interval ''1 day''';
+        RETURN 'due_at is in 1970, like a delay or a number in the wrong unit; expected a time such as now() + '
+            'interval ''1 day''';
+    ELSIF encode(convert_to(type, 'UTF8'), 'hex') COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+        warning := 'its type begins or ends with a space';
     ELSIF timer.due_at >= '10000-01-01 00:00+00' THEN
         warning := 'due_at is after the year 9999; to_timestamp takes seconds, not milliseconds';
     END IF;
@@ -397,8 +399,8 @@ BEGIN
 END
 $$;
 
--- Returns the tenant whose timer a call means, with '' for none. A call without a tenant means the timer without one,
--- or else the only timer that matches.
+-- Returns the tenant whose timer waljet.cancel means, with '' for none. A call without a tenant means the timer without
+-- one, or else the only timer that matches.
 CREATE OR REPLACE FUNCTION waljet.tenant_meant(timer waljet.timer) RETURNS text
     LANGUAGE plpgsql STABLE
     SET search_path = pg_catalog, pg_temp SET enable_seqscan = off
@@ -423,7 +425,7 @@ END
 $$;
 
 -- Stores the timer of waljet.schedule or waljet.schedule_every, and returns the id of its next event. For a repeating
--- timer, starts_at is the time that the caller has named, or NULL.
+-- timer, starts_at is the time that the caller has named, or NULL. replace is NULL if the caller has not chosen.
 --
 -- The libraries use two settings of the transaction, so that their statement also works with an older schema. They put
 -- the zone of starts_at into waljet.zone_of_start if their caller has named no other. They read waljet.schedule_warning
@@ -441,7 +443,7 @@ DECLARE
     named_start constant timestamptz := wanted.starts_at;
     warned constant text := coalesce(current_setting('waljet.timer_warnings', true), '');
     paused constant timestamptz := '9999-01-01 00:00+00';
-    tenant text COLLATE "C";
+    tenant constant text COLLATE "C" := coalesce(wanted.tenant_id, '');
     waiting waljet.timer;
     -- The wanted timer in the zone of its start.
     zoned waljet.timer;
@@ -451,7 +453,6 @@ BEGIN
     IF fault IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = format('timer %s cannot be set: %s', type, fault);
     END IF;
-    tenant := waljet.tenant_meant(wanted);
     -- The loop runs again if another transaction has set the timer between its query and its insert.
     LOOP
         SELECT * INTO waiting FROM waljet.timer t
@@ -474,7 +475,6 @@ BEGIN
             wanted.retry_at := '9999-06-01 00:00+00';
         END IF;
         EXIT WHEN waiting.id IS NOT NULL;
-        tenant := coalesce(wanted.tenant_id, '');
         INSERT INTO waljet.timer SELECT wanted.*
         ON CONFLICT (aggregate_type, aggregate_id, event_type, key, (coalesce(tenant_id, '')) COLLATE "C") DO NOTHING;
         EXIT WHEN FOUND;
@@ -487,9 +487,6 @@ BEGIN
     IF wanted.every IS NOT NULL THEN
         warning := nullif(concat_ws('. Also, ', CASE
             WHEN waiting.id IS NULL THEN NULL
-            WHEN wanted.tenant_id IS NULL AND tenant <> '' THEN
-                'the call names no tenant, so it means the timer of the only tenant that has one; pass that tenant, or '
-                'another key for a second schedule'
             WHEN replace IS FALSE AND waiting.every IS NULL THEN
                 'its schedule was not set, because a single timer of that name waits and is kept; let the call replace '
                 'it, or pass another key'
@@ -511,6 +508,14 @@ BEGIN
         RAISE invalid_parameter_value USING MESSAGE = format(
             'timer %s of %s repeats, and a single timer would end that; cancel it first, or use another key',
             type, wanted.aggregate_id);
+    -- Two reminders of one invoice look just like one that is postponed, except for their payloads. The libraries differ
+    -- in how they write a missing payload.
+    ELSIF replace IS NULL AND wanted.key = '' AND wanted.every IS NULL
+        AND coalesce(waiting.payload, 'null') <> coalesce(wanted.payload, 'null')
+    THEN
+        RAISE invalid_parameter_value USING MESSAGE = format(
+            'timer %s of %s is pending with a different payload, which this call would drop; to keep both timers, give '
+            'each its own key; to drop the pending one, set replace to true', type, wanted.aggregate_id);
     ELSIF is_same THEN
         -- The schedule is the same, so the next event keeps its id and its time, also if it is overdue.
         UPDATE waljet.timer t SET payload = wanted.payload, schema_version = wanted.schema_version,
@@ -622,7 +627,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.timers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 6, '0.7.0' $$;
 
 -- ==== Triggers ====
 
