@@ -10,7 +10,7 @@ use waljet_pipeline::{Columns, OutboxTable};
 
 use crate::connect::options::ConnectOptions;
 use crate::error::{CONNECT_OPTIONS, PRIVILEGE, hint_for};
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::{array_literal, quote_ident, quote_literal};
 
 /// The longest time between two standby status updates if there is nothing to confirm. waljet uses a quarter of
 /// `wal_sender_timeout` if that is shorter.
@@ -169,6 +169,16 @@ impl SourceOptions {
         Self { polled: Some(tables), ..self }
     }
 
+    /// Returns the outbox tables as a [relation](TableName::listed).
+    pub(crate) fn listed(&self) -> String {
+        TableName::listed(self.tables.iter().map(|table| &table.name))
+    }
+
+    /// Returns an SQL array with the OIDs of the outbox tables that exist.
+    pub(crate) fn oids(&self) -> String {
+        format!("ARRAY(SELECT oid FROM {} listed WHERE oid IS NOT NULL)", self.listed())
+    }
+
     pub(crate) fn polled_tables(&self) -> &[PolledTable] {
         self.polled.as_deref().unwrap_or_default()
     }
@@ -209,6 +219,20 @@ impl TableName {
                WHERE n.nspname = {} AND c.relname = {})",
             quote_literal(&self.schema),
             quote_literal(&self.name)
+        )
+    }
+
+    /// Returns a relation with a row for each table: its `place` from 1, its `schema`, its `name`, and its `oid` or NULL.
+    /// Unlike a subquery for each table, it costs the planner the same for any number of tables.
+    pub(crate) fn listed<'a>(tables: impl IntoIterator<Item = &'a Self>) -> String {
+        let (schemas, names): (Vec<_>, Vec<_>) =
+            tables.into_iter().map(|table| (Some(&*table.schema), Some(&*table.name))).unzip();
+        format!(
+            "(SELECT given.*, (SELECT oid FROM pg_class WHERE relname = given.name \
+                 AND relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = given.schema)) AS oid \
+               FROM unnest({}::name[], {}::name[]) WITH ORDINALITY given (schema, name, place) OFFSET 0)",
+            array_literal(schemas),
+            array_literal(names)
         )
     }
 

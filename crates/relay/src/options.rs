@@ -111,16 +111,18 @@ impl RelayOptions {
     pub fn with_existing_columns(&self) -> Call<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let mut options = self.clone();
-            for (table, (source, assumed_names)) in
-                options.outbox.tables.iter_mut().zip(self.source.tables.iter().zip(&self.assumed))
-            {
+            let is_optional = |Columns { sequence, xid, created_at, .. }: &Columns| {
+                sequence.is_some() || xid.is_some() || created_at.is_some()
+            };
+            if !self.outbox.tables.iter().any(|table| is_optional(&table.columns)) {
+                return Ok(options);
+            }
+            let names = self.source.tables.iter().map(|table| &table.name).collect();
+            let all = ColumnTypes::read(&self.source.connect, names).await?;
+            for (table, (found, assumed_names)) in options.outbox.tables.iter_mut().zip(all.iter().zip(&self.assumed)) {
                 let Columns { sequence, xid, created_at, created_at_zone, time_zone, .. } = &mut table.columns;
                 let is_assumed =
                     |column: &Option<String>| column.as_ref().is_some_and(|name| assumed_names.contains(name));
-                if created_at.is_none() && ![&*sequence, &*xid].into_iter().any(is_assumed) {
-                    continue;
-                }
-                let found = ColumnTypes::read(&self.source.connect, &source.name).await?;
                 *created_at_zone = found.zone(&self.source.connect, created_at.as_deref(), time_zone.as_ref()).await?;
                 for column in [sequence, xid, created_at] {
                     if is_assumed(column) && column.as_ref().is_some_and(|name| found.of(name).is_none()) {

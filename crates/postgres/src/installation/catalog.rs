@@ -32,7 +32,7 @@ pub async fn catalog_version(source: &SourceOptions) -> Result<String, Fault> {
         "pg_sequence WHERE seqcache > 1",
     ];
     let rows = catalogs.map(|catalog| format!("SELECT xmin FROM {catalog}")).join(" UNION ALL ");
-    let outboxes: String = source.tables.iter().map(|table| format!(" UNION ALL {}", table.name.oid())).collect();
+    let outboxes = format!(" UNION ALL SELECT unnest({})", source.oids());
     let sql = format!(
         "WITH ours AS (SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace('waljet'){outboxes}) \
          SELECT concat_ws(' ', count(*), sum(xmin::text::bigint), pg_conf_load_time(), pg_is_in_recovery(), \

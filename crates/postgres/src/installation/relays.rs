@@ -57,9 +57,9 @@ impl Installation {
         if !self.has("checkpoint") {
             return Ok(Relays::default());
         }
-        let tables: String = source.tables.iter().map(|table| format!(", {}", table.name.oid())).collect();
+        let tables = format!("ARRAY(SELECT 0::oid UNION ALL SELECT oid FROM {} listed)", source.listed());
         let [slot, stream] = [source.slot.as_str(), stream].map(quote_literal);
-        // `tables` lists the OIDs of the configured tables, each after a comma. The dummy OID 0 begins that list.
+        // `tables` lists the OIDs of the configured tables, after the dummy OID 0.
         // - `is_established`: stream and fingerprint are set. If the relay polls, each configured table must also have
         //   the `waljet_xid` trigger.
         // - `has_other_tables`: the fingerprint is neither empty nor that of polling, and names no configured table. It
@@ -68,9 +68,10 @@ impl Installation {
         //   stream yet. A row whose name has a slash is no relay: it holds a counter for dead letters.
         let sql = format!(
             "SELECT json_agg(found ORDER BY slot) FROM (SELECT slot, publication, active AS is_active,
-                (num_nulls(stream, publication) = 0 AND (publication <> '{POLLED}' OR ARRAY[0{tables}]::oid[] <@ (
+                (num_nulls(stream, publication) = 0 AND (publication <> '{POLLED}' OR {tables} <@ (
                     ARRAY(SELECT tgrelid FROM pg_trigger WHERE tgname = 'waljet_xid') || 0::oid))) IS TRUE AS is_established,
-                (publication !~ format('^({POLLED})?$|(^| )(%s):', concat_ws('|', 0{tables}))) IS TRUE AS has_other_tables
+                (publication NOT IN ('', '{POLLED}')
+                    AND NOT string_to_array(regexp_replace(publication, ':[^ ]*', '', 'g'), ' ') && {tables}::text[]) IS TRUE AS has_other_tables
             FROM waljet.checkpoint LEFT JOIN pg_replication_slots ON slot_name = slot AND database = current_database()
             WHERE slot = {slot} OR slot NOT LIKE '%/%' AND coalesce(stream = {stream}, true)) found"
         );

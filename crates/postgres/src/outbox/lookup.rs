@@ -1,14 +1,15 @@
 //! Reads the outbox rows of many events by their ids, in a given order. The ids come from the journal (the relay's
 //! index of published events), for a replay or for a refill, which rebuilds a stream that NATS has lost.
 //!
-//! One query joins the list of ids with all outbox tables. So each row of its result has the columns of every table,
+//! One query joins the list of ids with the outbox tables. So each row of its result has the columns of every table,
 //! and those of the tables that lack the event are NULL. [`RowLookup::begin`] has the server keep that result, and
-//! [`RowLookup::row`] reads it one event at a time, without a lock on the tables.
+//! [`RowLookup::row`] reads it one event at a time, without a lock on the tables. With many tables, the table of each
+//! event is found first, and the events are read in several queries.
 //!
 //! An event's id may differ from its row's id, for example by a prefix for the table. An *id rule* describes that
 //! mapping. The settings can change it, so the journal records which rule applied from which stream sequence on.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -46,6 +47,17 @@ const SETTINGS: &[(&str, &str)] =
 /// The usual maximum difference between a row's time and its commit time: ten minutes, in microseconds.
 const COMMIT_TIME_MARGIN_MICROS: i64 = 600_000_000;
 
+/// How many tables one query joins. The server allows 1,664 columns, and plans long joins slowly.
+const MAX_JOINED_TABLES: usize = 16;
+
+/// A query for consecutive events.
+struct Join {
+    /// The indexes of the events.
+    entries: Range<usize>,
+    /// The indexes of the tables, in the order of their columns in the result.
+    tables: BTreeSet<usize>,
+}
+
 /// A session that reads outbox rows by their ids.
 pub struct RowLookup {
     /// If this is `false`, each row has `{}` in place of its payload, unless that is NULL.
@@ -56,6 +68,10 @@ pub struct RowLookup {
     recorded_id_rules: Vec<(u64, TableIds)>,
     /// The rules to try for an id that matches no recorded rule: the current settings, and no prefix.
     fallback_id_rules: Vec<TableIds>,
+    /// The events that are being read.
+    entries: Vec<JournalEntry>,
+    /// The running query, and those that follow it.
+    joins: VecDeque<Join>,
     /// The result of the running query.
     rows: Option<Pin<Box<SimpleQueryStream>>>,
     /// The row that was last read from `rows`, with the index of its id. It may belong to a later call of `row`.
@@ -75,7 +91,7 @@ pub(super) enum Reads {
     Ids,
 }
 
-/// An outbox table, and where it appears in the joined result.
+/// An outbox table.
 struct LookupTable {
     name: TableName,
     layout: TableLayout,
@@ -85,8 +101,6 @@ struct LookupTable {
     payload: Option<(String, &'static str)>,
     /// The time column by which the table is partitioned, as SQL, if any.
     partitioned_by: Option<String>,
-    /// Where its columns are in a row of the result.
-    columns: Range<usize>,
 }
 
 struct IdColumn {
@@ -142,9 +156,7 @@ impl RowLookup {
     ) -> Result<Self, Fault> {
         let mut tables: Vec<LookupTable> = Vec::new();
         for (table, options) in source.tables.iter().zip(&outbox.tables) {
-            // The first column of the result is the number of the id.
-            let first = tables.last().map_or(1, |before| before.columns.end);
-            tables.push(LookupTable::read(&control, (table, &options.columns), first, reads).await?);
+            tables.push(LookupTable::read(&control, (table, &options.columns), reads).await?);
         }
         let mut fallback_id_rules = vec![IdRule::of(outbox).for_tables(outbox)];
         // Among several tables, a number without its prefix could find the wrong row.
@@ -155,6 +167,8 @@ impl RowLookup {
             tables,
             recorded_id_rules: Vec::new(),
             fallback_id_rules,
+            entries: Vec::new(),
+            joins: VecDeque::new(),
             rows: None,
             next: None,
         })
@@ -217,9 +231,20 @@ impl RowLookup {
     /// Any fault of the connection.
     pub async fn begin(&mut self, entries: &[JournalEntry]) -> Result<(), Fault> {
         (self.rows, self.next) = (None, None);
-        if !self.tables.is_empty() {
-            let tables: Vec<&TableName> = self.tables.iter().map(|table| &table.name).collect();
-            let cursors = [self.query(entries)];
+        self.joins = if self.tables.len() <= MAX_JOINED_TABLES {
+            [Join { entries: 0..entries.len(), tables: (0..self.tables.len()).collect() }].into()
+        } else {
+            joins_for(&self.locate(entries).await?)
+        };
+        self.entries = entries.to_vec();
+        self.start_join().await
+    }
+
+    async fn start_join(&mut self) -> Result<(), Fault> {
+        (self.rows, self.next) = (None, None);
+        if let Some(join) = self.joins.front().filter(|join| !join.tables.is_empty()) {
+            let tables: Vec<&TableName> = join.tables.iter().map(|number| &self.tables[*number].name).collect();
+            let cursors = [self.query(join)];
             let read = LongRead { context: CONTEXT, tables: &tables, cursors: &cursors, ..LongRead::default() };
             self.control.long_read(read).await?;
             self.rows = Some(Box::pin(self.control.fetch_all(CONTEXT).await?));
@@ -234,11 +259,26 @@ impl RowLookup {
     /// Any fault of the connection.
     pub async fn exist(&mut self, entries: &[JournalEntry]) -> Result<Vec<bool>, Fault> {
         (self.rows, self.next) = (None, None);
-        let mut found = HashSet::new();
+        Ok(self.locate(entries).await?.iter().map(Option::is_some).collect())
+    }
+
+    /// Returns for each event the index of the first table that has its row.
+    async fn locate(&self, entries: &[JournalEntry]) -> Result<Vec<Option<usize>>, Fault> {
+        let rules: Vec<_> = entries.iter().map(|entry| self.fitting_ids(entry)).collect();
+        let mut located = vec![None; entries.len()];
         for (number, table) in self.tables.iter().enumerate() {
+            let wanted = (0..entries.len()).filter(|index| located[*index].is_none());
+            let row_id = |index: usize| table.row_id(rules[index]?.get(number)?.as_ref(), &entries[index]);
+            let (indexes, ids): (Vec<_>, Vec<_>) =
+                wanted.filter_map(|index| Some((index, Some(row_id(index)?)))).unzip();
+            if ids.is_empty() {
+                continue;
+            }
             let sql = format!(
-                "SELECT wanted.number FROM unnest({}) WITH ORDINALITY wanted (id, number) {} WHERE t.{} IS NOT NULL",
-                self.array((number, table), entries),
+                "SELECT wanted.number - 1 AS index FROM unnest({}::{}[]) WITH ORDINALITY wanted (id, number) {} \
+                 WHERE t.{} IS NOT NULL",
+                array_literal(ids),
+                table.id.form.name(),
                 table.join("t", "wanted.id", entries),
                 table.id_column()
             );
@@ -251,10 +291,11 @@ impl RowLookup {
                 self.control.long_read(read).await?
             };
             for row in rows {
-                found.insert(parsed::<usize>(&row, "number")?);
+                let index = indexes.get(parsed::<usize>(&row, "index")?);
+                located[*index.ok_or_else(|| error::protocol("it sent an unknown row"))?] = Some(number);
             }
         }
-        Ok((1..=entries.len()).map(|number| found.contains(&number)).collect())
+        Ok(located)
     }
 
     /// Returns whether an event's row cannot be looked up, because the rule that made its id is unknown: the event is
@@ -265,10 +306,12 @@ impl RowLookup {
             && self.fitting_ids(entry).is_none()
     }
 
-    /// Returns the query that joins the ids with all tables, in the order of the entries.
-    fn query(&self, entries: &[JournalEntry]) -> String {
+    /// Returns the query that joins the ids with their tables, in the order of the entries.
+    fn query(&self, join: &Join) -> String {
+        let (entries, first) = (&self.entries[join.entries.clone()], join.entries.start);
         let (mut arrays, mut names, mut columns, mut joins) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        for (number, table) in self.tables.iter().enumerate() {
+        for &number in &join.tables {
+            let table = &self.tables[number];
             arrays.push(self.array((number, table), entries));
             names.push(format!("id{number}"));
             columns.extend(table.layout.columns.iter().map(|column| match &table.payload {
@@ -281,7 +324,8 @@ impl RowLookup {
         }
         let [arrays, names, columns] = [arrays, names, columns].map(|list| list.join(", "));
         format!(
-            "SELECT wanted.number, {columns} FROM unnest({arrays}) WITH ORDINALITY wanted ({names}, number) {} ORDER BY 1",
+            "SELECT wanted.number + {first}, {columns} FROM unnest({arrays}) WITH ORDINALITY wanted ({names}, number) {} \
+             ORDER BY wanted.number",
             joins.join(" ")
         )
     }
@@ -293,6 +337,10 @@ impl RowLookup {
     ///
     /// The role may not read a table, or any fault of the connection.
     pub async fn row(&mut self, index: usize) -> Result<Option<(usize, Tuple)>, Fault> {
+        while self.joins.front().is_some_and(|join| join.entries.end <= index) {
+            self.joins.pop_front();
+            self.start_join().await?;
+        }
         // Skip the rows of earlier ids. If ids repeat in a table, the result has several rows for one id.
         while self.next.as_ref().is_none_or(|(found, _)| *found < index) {
             let Some(rows) = &mut self.rows else { return Ok(None) };
@@ -306,21 +354,41 @@ impl RowLookup {
             }
         }
         let Some((_, row)) = self.next.as_ref().filter(|(found, _)| *found == index) else { return Ok(None) };
-        for (number, table) in self.tables.iter().enumerate() {
-            if let Some(tuple) = table.tuple(row).map_err(error::protocol)? {
+        // The first column is the number of the id.
+        let mut first = 1;
+        for &number in self.joins.front().into_iter().flat_map(|join| &join.tables) {
+            let table = &self.tables[number];
+            if let Some(tuple) = table.tuple(row, first).map_err(error::protocol)? {
                 return Ok(Some((number, tuple)));
             }
+            first += table.layout.columns.len();
         }
         Ok(None)
     }
 }
 
+/// Divides events into queries. `located` has the table of each event.
+fn joins_for(located: &[Option<usize>]) -> VecDeque<Join> {
+    let mut joins: VecDeque<Join> = VecDeque::new();
+    for (index, table) in located.iter().enumerate() {
+        let fits = |join: &&mut Join| {
+            join.tables.len() < MAX_JOINED_TABLES || table.is_none_or(|table| join.tables.contains(&table))
+        };
+        if let Some(join) = joins.back_mut().filter(fits) {
+            join.entries.end = index + 1;
+            join.tables.extend(*table);
+        } else {
+            joins.push_back(Join { entries: index..index + 1, tables: table.iter().copied().collect() });
+        }
+    }
+    joins
+}
+
 impl LookupTable {
-    /// Reads a table's columns from the catalog. `first` is the index of its first column in the joined result.
+    /// Reads a table's columns from the catalog.
     async fn read(
         control: &ControlConnection,
         (table, names): (&SourceTable, &Columns),
-        first: usize,
         reads: Reads,
     ) -> Result<Self, Fault> {
         let name = &table.name;
@@ -377,8 +445,7 @@ impl LookupTable {
         let empty = |row| if layout::column(row).type_oid == BYTEA { "\\x7b7d" } else { "{}" };
         let payload = payload.map(|row| (quote_ident(&names.payload), empty(row)));
         let layout = layout::table(oid, name, rows.iter().map(layout::column).collect());
-        let (id, columns) = (IdColumn { index, form, is_indexed }, first..first + rows.len());
-        Ok(Self { name: name.clone(), layout, id, payload, partitioned_by, columns })
+        Ok(Self { name: name.clone(), layout, id: IdColumn { index, form, is_indexed }, payload, partitioned_by })
     }
 
     /// Returns the id that the entry's row would have in this table, if the rule and the column's type allow one.
@@ -425,14 +492,15 @@ impl LookupTable {
         Some(format!("own.{time} BETWEEN (SELECT {from}) AND (SELECT {to})"))
     }
 
-    /// Extracts this table's columns from a result row. Returns `None` if the table does not have that event.
-    fn tuple(&self, row: &SimpleQueryRow) -> Result<Option<Tuple>, tokio_postgres::Error> {
-        if row.try_get(self.columns.start + self.id.index)?.is_none() {
+    /// Extracts this table's columns from a result row, in which they begin at `first`. Returns `None` if the table does
+    /// not have that event.
+    fn tuple(&self, row: &SimpleQueryRow, first: usize) -> Result<Option<Tuple>, tokio_postgres::Error> {
+        if row.try_get(first + self.id.index)?.is_none() {
             return Ok(None);
         }
         let value =
             |index| Ok(row.try_get(index)?.map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes())));
-        self.columns.clone().map(value).collect::<Result<_, _>>().map(Some)
+        (first..first + self.layout.columns.len()).map(value).collect::<Result<_, _>>().map(Some)
     }
 }
 

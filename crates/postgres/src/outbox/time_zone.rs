@@ -21,27 +21,33 @@ pub(super) const TIMESTAMP: u32 = 1114;
 pub(super) const TIMESTAMPTZ: u32 = 1184;
 
 /// The columns that a table has, each with the object id of its type.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ColumnTypes(Vec<(String, u32)>);
 
 impl ColumnTypes {
-    /// Reads the catalog. A table that does not exist has no columns.
+    /// Reads the catalog for each table. A table that does not exist has no columns.
     ///
     /// # Errors
     ///
     /// Any fault of the connection.
-    pub fn read<'a>(connect: &'a ConnectOptions, table: &'a TableName) -> BoxFuture<'a, Result<Self, Fault>> {
+    pub fn read<'a>(
+        connect: &'a ConnectOptions,
+        tables: Vec<&'a TableName>,
+    ) -> BoxFuture<'a, Result<Vec<Self>, Fault>> {
         Box::pin(async move {
+            let mut all: Vec<Self> = std::iter::repeat_with(Self::default).take(tables.len()).collect();
             let sql = format!(
-                "SELECT attname, {} FROM pg_attribute a WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped",
+                "SELECT place - 1 AS index, attname, {} FROM {} listed \
+                 JOIN pg_attribute a ON attrelid = listed.oid AND attnum > 0 AND NOT attisdropped",
                 resolved_atttypid(),
-                table.oid()
+                TableName::listed(tables)
             );
-            let mut columns = Vec::new();
-            for row in connect.rows(&format!("read the columns of {table}"), &sql).await? {
-                columns.push((text(&row, "attname").to_owned(), parsed(&row, "atttypid")?));
+            for row in connect.rows("read the columns of the outbox", &sql).await? {
+                if let Some(Self(columns)) = all.get_mut(parsed::<usize>(&row, "index")?) {
+                    columns.push((text(&row, "attname").to_owned(), parsed(&row, "atttypid")?));
+                }
             }
-            Ok(Self(columns))
+            Ok(all)
         })
     }
 
@@ -93,7 +99,7 @@ pub fn default_zone(connect: &ConnectOptions) -> BoxFuture<'_, Result<Option<Tim
 /// The column with the due time is no timestamp, its zone is unknown, or any fault of the connection.
 pub async fn check_due_time(connect: &ConnectOptions, table: &TableName, columns: &Columns) -> Result<(), Fault> {
     let Some(column) = columns.not_before.as_deref() else { return Ok(()) };
-    let types = ColumnTypes::read(connect, table).await?;
+    let types = ColumnTypes::read(connect, vec![table]).await?.pop().unwrap_or_default();
     // The check of the table reports a missing column.
     if types.of(column).is_some_and(|type_oid| ![TIMESTAMP, TIMESTAMPTZ].contains(&type_oid)) {
         return Err(Fault::new(COLUMN_MISSING, format!("column {column:?} of {table} is not a timestamp"))

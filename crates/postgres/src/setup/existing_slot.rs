@@ -70,7 +70,7 @@ pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSl
             "SELECT pubname, least(age(p.xmin), (SELECT min(age(xmin)) FROM pg_publication_rel
                 WHERE prpubid = p.oid AND prrelid = ANY ({}))) <= {} AS is_newer
             FROM pg_publication p, pg_replication_slots s WHERE slot_name = {} ORDER BY puballtables, p.oid",
-            tables(source),
+            source.oids(),
             slot_order::slot_age(&source.slot),
             quote_literal(&source.slot)
         );
@@ -102,7 +102,7 @@ pub fn sent_in_place_of_outbox<'a>(
 ) -> BoxFuture<'a, Result<Vec<TableName>, Fault>> {
     Box::pin(async move {
         let [slot, publication] = [source.slot.as_str(), source.publication.as_str()].map(quote_literal);
-        let (control, outbox, mut sent) = (source.connect.acquire().await?, tables(source), Vec::new());
+        let (control, outbox, mut sent) = (source.connect.acquire().await?, source.oids(), Vec::new());
         for table in others {
             // A publication may list the partitions in place of their table. `num_nonnulls` is zero if none of the
             // configured tables exists.
@@ -143,13 +143,7 @@ async fn has_had_rows(control: &ControlConnection, source: &SourceOptions) -> Re
     let sql = format!(
         "SELECT bool_or(pg_relation_size(part) > 0 OR pg_stat_get_tuples_inserted(part) > 0) AS is_used
         FROM unnest({}) root, LATERAL (SELECT root UNION SELECT relid::oid FROM pg_partition_tree(root)) parts (part)",
-        tables(source)
+        source.oids()
     );
     Ok(flag(&control.row("read the size of the outbox", &sql).await?, "is_used"))
-}
-
-/// Returns the object ids of the outbox tables, as SQL.
-fn tables(source: &SourceOptions) -> String {
-    let all: Vec<String> = source.tables.iter().map(|table| table.name.oid()).collect();
-    format!("ARRAY[{}]::oid[]", all.join(", "))
 }

@@ -23,7 +23,7 @@ use crate::setup::init_lock::acquire_init_lock;
 pub use crate::setup::init_lock::set_up_alone;
 use crate::setup::install::{StepOutcome, StepResult};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
-use crate::setup::publication::Published;
+use crate::setup::publication::{Membership, Published};
 use crate::setup::slot::{DEFAULT_CREATE_TIMEOUT, Failover};
 use crate::setup::{install, publication, published_updates, slot, slot_order};
 use crate::sql::{quote_ident, quote_literal, suffixed};
@@ -312,11 +312,14 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)
         control.set(&[("default_tablespace", "")]).await?;
     }
     install::usable(&control, RELAY).await?;
+    let (source, before) = (options.source(), Published::read(&control, &options.source()).await?);
     let created_if = |created| if created { StepOutcome::Created } else { StepOutcome::Existed };
     for step in plan(options) {
         let outcome = match step.kind {
             StepKind::Schema(index) => create_schema(&control, &options.tables[index].name.schema, &step).await?,
-            StepKind::Table(index) => create_table(&control, options, &options.tables[index].name, &step).await?,
+            StepKind::Table(index) => {
+                create_table(&control, &options.tables[index].name, &before.all[index], &step).await?
+            }
             StepKind::Emit => create_emit(&control, options, &step).await?,
             StepKind::Checkpoint => create_own(&control, CHECKPOINT_TABLE, "checkpoint.store", &step).await?,
             StepKind::DeadLetters => create_own(&control, DEAD_LETTER_TABLE, "dead_letter.store", &step).await?,
@@ -326,7 +329,6 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)
             StepKind::Rounds if objects::is_migrated(&control).await? => StepOutcome::Existed,
             StepKind::Rounds => create(&control, &step).await?,
             StepKind::Polled(index) => {
-                let source = options.source();
                 created_if(objects::prepare_table(&control, &source.polled_tables()[index], options.index).await?)
             }
             StepKind::FirstCheckpoint => {
@@ -369,11 +371,10 @@ async fn create_schema(control: &ControlConnection, schema: &str, step: &Stateme
 
 async fn create_table(
     control: &ControlConnection,
-    options: &ProvisionOptions,
     table: &TableName,
+    state: &Membership,
     step: &Statement,
 ) -> Result<StepOutcome, Fault> {
-    let state = publication::inspect(control, &options.publication, table).await?;
     if state.kind.is_some() {
         return state.table_fault(table).map_or(Ok(StepOutcome::Existed), Err);
     }

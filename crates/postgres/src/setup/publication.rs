@@ -59,8 +59,8 @@ pub(crate) struct Membership {
     pub(crate) is_uncertain: bool,
 }
 
-/// Returns the query for [`Membership::from_row`]. Its result has one row, even if the publication or the table is
-/// missing. Its common table expressions are:
+/// Returns the query for [`Membership::from_row`]. Its result has one row for each table, even if the publication or the
+/// table is missing. The common table expressions for each table are:
 ///
 /// - `p`: the publication.
 /// - `t`: the table.
@@ -71,8 +71,9 @@ pub(crate) struct Membership {
 /// - `s`: the oldest transaction that may still be open, as a 32-bit id.
 ///
 /// `fingerprint` hashes the OIDs and `xmin` values of these catalog rows, so it changes whenever one is rewritten.
-/// `in_doubt` is true if one of them has an `xmax` that is not older than `s`, compared modulo 2^32.
-pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> String {
+/// `in_doubt` is true if one of them has an `xmax` that is not older than `s`, compared modulo 2^32. `OFFSET 0` keeps
+/// the planner from reading all entries of the publication for each table.
+fn select(version: u32, publication: &str, tables: &[TableName]) -> String {
     // Schemas, row filters and column lists exist since PostgreSQL 15.
     let (schemas, no_schema, filter, columns) = if version >= 150_000 {
         (
@@ -95,13 +96,12 @@ pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> Stri
         ("false", "false", "false")
     };
     let has_identity = has_identity("t.oid");
-    let (publication, schema, name) =
-        (quote_literal(publication), quote_literal(&table.schema), quote_literal(&table.name));
+    let (publication, listed) = (quote_literal(publication), TableName::listed(tables));
     format!(
-        "WITH p AS (SELECT * , xmin AS pxmin, xmax AS pxmax FROM pg_publication WHERE pubname = {publication}), \
+        "SELECT state.* FROM {listed} listed, LATERAL (\
+         WITH p AS (SELECT * , xmin AS pxmin, xmax AS pxmax FROM pg_publication WHERE pubname = {publication}), \
          t AS (SELECT c.oid, c.relkind, c.relpersistence, c.relnamespace, c.xmax AS cxmax \
-           FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-           WHERE n.nspname = {schema} AND c.relname = {name}), \
+           FROM pg_class c WHERE c.oid = listed.oid), \
          u AS (SELECT t.oid AS relid, 1::bigint AS level FROM t UNION SELECT x.relid::oid, x.level FROM t, \
            pg_partition_ancestors(t.oid::regclass) WITH ORDINALITY AS x(relid, level)), \
          a AS (SELECT u.relid, u.level, c.relnamespace FROM u JOIN pg_class c ON c.oid = u.relid), \
@@ -109,8 +109,8 @@ pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> Stri
            FROM p JOIN pg_publication_rel pr ON pr.prpubid = p.oid WHERE {is_exception}), \
          m(relid, level, oid, rxmin, rxmax, filter, attrs) AS ( \
            SELECT a.relid, a.level, pr.oid, pr.xmin, pr.xmax, {filter}, {columns} \
-           FROM p JOIN pg_publication_rel pr ON pr.prpubid = p.oid JOIN a ON a.relid = pr.prrelid \
-           WHERE NOT {is_exception} {schemas} \
+           FROM p, a, LATERAL (SELECT *, xmin, xmax FROM pg_publication_rel WHERE prrelid = a.relid OFFSET 0) pr \
+           WHERE pr.prpubid = p.oid AND NOT {is_exception} {schemas} \
            UNION ALL SELECT a.relid, a.level, p.oid, p.pxmin, p.pxmax, NULL, NULL::int2[] \
            FROM p, a WHERE p.puballtables AND NOT EXISTS (SELECT FROM e WHERE is_ours)), \
          top AS (SELECT relid FROM m ORDER BY level DESC LIMIT 1), \
@@ -143,7 +143,7 @@ pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> Stri
          EXISTS (SELECT FROM s, \
            (SELECT pxmax AS x FROM p UNION ALL SELECT cxmax FROM t UNION ALL SELECT rxmax FROM m) d \
            WHERE d.x::text <> '0' AND ((d.x::text::bigint - s.oldest + 4294967296) % 4294967296) < 2147483648) \
-         AS in_doubt FROM (SELECT) one LEFT JOIN p ON true LEFT JOIN t ON true"
+         AS in_doubt FROM (SELECT) one LEFT JOIN p ON true LEFT JOIN t ON true OFFSET 0) state ORDER BY listed.place"
     )
 }
 
@@ -174,12 +174,8 @@ impl Published {
         if names.is_empty() {
             names.push(TableName::new("", ""));
         }
-        let numbered = |(index, table)| {
-            format!("SELECT {index} AS place, * FROM ({}) one", select(control.version, &options.publication, table))
-        };
-        let queries: Vec<String> = names.iter().enumerate().map(numbered).collect();
         let context = format!("read publication {:?}", options.publication);
-        let rows = control.cached(&context, NO_JIT, &(queries.join(" UNION ALL ") + " ORDER BY place")).await?;
+        let rows = control.cached(&context, NO_JIT, &select(control.version, &options.publication, &names)).await?;
         if rows.len() != names.len() {
             return Err(crate::error::protocol("it sent too few catalog rows"));
         }
@@ -262,7 +258,7 @@ pub(crate) async fn inspect(
     table: &TableName,
 ) -> Result<Membership, Fault> {
     let context = format!("read publication {publication:?}");
-    let row = control.row(&context, &select(control.version, publication, table)).await?;
+    let row = control.row(&context, &select(control.version, publication, std::slice::from_ref(table))).await?;
     Ok(Membership::from_row(&row, table))
 }
 

@@ -25,11 +25,10 @@ pub fn unread_events<'a>(
     up_to: Option<Lsn>,
 ) -> BoxFuture<'a, Result<u64, Fault>> {
     Box::pin(async move {
-        let tables: Vec<String> = options.tables.iter().map(|table| format!("oidsend({})", table.name.oid())).collect();
+        let tables = format!("SELECT oidsend(oid) FROM {} listed", options.listed());
         // In `pgoutput`, an insert begins with `I` (73) and the OID of the table, which `oidsend` encodes in the same
         // way. A logical message begins with `M` (77), 9 bytes of flags and LSN, and its zero-terminated prefix.
-        let is_row =
-            format!("get_byte(data, 0) = 73 AND substr(data, 2, 4) = ANY (ARRAY[{}]::bytea[])", tables.join(", "));
+        let is_row = format!("get_byte(data, 0) = 73 AND substr(data, 2, 4) = ANY (ARRAY({tables}))");
         let is_message = message_prefix.map_or_else(
             || "false".to_owned(),
             |prefix| {

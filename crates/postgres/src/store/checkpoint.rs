@@ -211,6 +211,7 @@ impl CheckpointTable {
     }
 
     /// Returns the upsert that stores a checkpoint. With [`Replace::Earlier`], it leaves a later checkpoint unchanged.
+    /// The fingerprint of many tables is stored out of line, so it is kept instead of written again.
     fn upsert_sql(&self, checkpoint: &Checkpoint, replace: Replace) -> String {
         let literal = |text: Option<&str>| text.map_or_else(|| "NULL".to_owned(), quote_literal);
         let Confirmed { history: History { system_id, timeline }, lsn } = checkpoint.confirmed;
@@ -237,7 +238,9 @@ impl CheckpointTable {
              confirmed_lsn = EXCLUDED.confirmed_lsn, stream = EXCLUDED.stream, \
              stream_created = EXCLUDED.stream_created, \
              stream_sequence = EXCLUDED.stream_sequence, snapshot = EXCLUDED.snapshot, \
-             snapshot_after = EXCLUDED.snapshot_after, publication = EXCLUDED.publication, \
+             snapshot_after = EXCLUDED.snapshot_after, \
+             publication = CASE WHEN old.publication = EXCLUDED.publication THEN old.publication \
+               ELSE EXCLUDED.publication END, \
              low_watermark = EXCLUDED.low_watermark, \
              gap = EXCLUDED.gap, updated_at = EXCLUDED.updated_at, stream_event = EXCLUDED.stream_event{where_clause} \
              RETURNING (extract(epoch FROM updated_at) * 1000000)::bigint AS at",

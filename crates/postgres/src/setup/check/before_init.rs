@@ -21,7 +21,7 @@ use crate::setup::polling::objects::ROUND_TABLE;
 use crate::setup::provision::{OTHER_PROGRAM, ProvisionOptions, ProvisionTable};
 use crate::setup::publication::{Membership, Published};
 use crate::setup::risks::child_tables::ChildTables;
-use crate::setup::{grant, publication, slot, standby};
+use crate::setup::{grant, slot, standby};
 use crate::sql::quote_literal;
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -82,12 +82,11 @@ async fn collect_faults(
 
     // Each table, with whether it exists.
     let mut tables = Vec::new();
-    for table in &options.tables {
-        let state = publication::inspect(&control, &options.publication, &table.name).await?;
-        faults.extend(unsuitable_table_fault(table, &state));
+    let published = Published::read(&control, &source).await?;
+    for (table, state) in options.tables.iter().zip(&published.all) {
+        faults.extend(unsuitable_table_fault(table, state));
         tables.push((table, state.kind.is_some()));
     }
-    let published = Published::read(&control, &source).await?;
     if !polls && published.exists() && tables.iter().all(|(_, exists)| *exists) {
         faults.extend(published.fault(&source));
     }

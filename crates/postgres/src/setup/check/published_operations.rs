@@ -63,7 +63,6 @@ pub(super) async fn check(
         let row = control.row(&format!("see how changes of {} are published", table.name), &select(table)).await?;
         tables.push(PublishedTable::from_row(&row, table));
     }
-    let ours: Vec<String> = options.tables.iter().map(|table| format!("r.prrelid = {}", table.name.oid())).collect();
     let schemas = if control.version >= FIRST_VERSION_WITH_SCHEMAS {
         "OR EXISTS (SELECT FROM pg_publication_namespace n WHERE n.pnpubid = p.oid)"
     } else {
@@ -71,9 +70,9 @@ pub(super) async fn check(
     };
     let sql = format!(
         "SELECT p.puballtables \
-         OR EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND NOT ({})) {schemas} AS shared \
+         OR EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND r.prrelid <> ALL ({})) {schemas} AS shared \
          FROM pg_publication p WHERE p.pubname = {}",
-        ours.join(" OR "),
+        options.oids(),
         quote_literal(&options.publication)
     );
     let rows = control.rows("see what else the publication holds", &sql).await?;

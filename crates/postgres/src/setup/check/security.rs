@@ -9,8 +9,7 @@ use crate::sql::quote_ident;
 
 /// Returns a warning for each outbox table, and each of the relay's own tables, whose rows a policy may hide.
 pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
-    let outboxes = options.tables.iter().map(|table| format!("c.oid = {}", table.name.oid()));
-    let outboxes = outboxes.chain(["false".to_owned()]).collect::<Vec<_>>().join(" OR ");
+    let outboxes = format!("c.oid = ANY ({})", options.oids());
     // `row_security` is only on in this session if the policies hide no rows.
     let sql = format!(
         "SELECT format('%I.%I', n.nspname, c.relname) AS name, n.nspname || '.' || c.relname AS shown, \

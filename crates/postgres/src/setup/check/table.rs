@@ -16,8 +16,7 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::error::{COLUMN_MISSING, COLUMN_UNPUBLISHED, TABLE_KIND};
 use crate::options::{Messages, SourceOptions, SourceTable, TableName};
-use crate::setup::publication;
-use crate::setup::publication::Membership;
+use crate::setup::publication::{Membership, Published};
 use crate::sql::quote_literal;
 
 /// The first version whose publications can send generated columns.
@@ -27,9 +26,9 @@ const CORRECT_COLUMNS: &str = "correct [outbox.columns] as waljet check proposes
 
 pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let mut checks = Vec::new();
-    for table in &options.tables {
+    let published = Published::read(control, options).await?;
+    for (state, table) in published.of(options) {
         let name = format!("table {}", table.name);
-        let state = publication::inspect(control, &options.publication, &table.name).await?;
         if let Some(fault) = state.table_fault(&table.name) {
             checks.push(Check::fault(name, fault));
             continue;
@@ -40,23 +39,24 @@ pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) 
         }
         let partitioned = state.kind == Some('p');
         checks.push(Check::good(&name, if partitioned { "partitioned table" } else { "table" }));
-        checks.extend(columns(control, options, table, &state).await?);
+        checks.extend(columns(control, options, table, state).await?);
     }
     // Rules and headers can also name fields of logical messages, so a name without a column may be correct.
     if options.messages == Messages::Off && !checks.iter().any(|check| matches!(check.finding, Finding::Fault(_))) {
-        checks.extend(unknown_columns(control, &options.tables).await?);
+        checks.extend(unknown_columns(control, options).await?);
     }
     Ok(checks)
 }
 
 /// Warns of column names in routing rules and headers that no outbox table has, and so are probably misspelled.
-async fn unknown_columns(control: &ControlConnection, tables: &[SourceTable]) -> Result<Vec<Check>, Fault> {
-    let mut unknown: BTreeSet<&str> = tables.iter().flat_map(|table| &table.further).map(String::as_str).collect();
+async fn unknown_columns(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
+    let mut unknown: BTreeSet<&str> =
+        options.tables.iter().flat_map(|table| &table.further).map(String::as_str).collect();
     if unknown.is_empty() {
         return Ok(Vec::new());
     }
-    let oids: Vec<String> = tables.iter().map(|table| table.name.oid()).collect();
-    let sql = format!("SELECT attname FROM pg_attribute WHERE attrelid IN ({}) AND attnum > 0", oids.join(", "));
+    let sql =
+        format!("SELECT DISTINCT attname FROM pg_attribute WHERE attrelid = ANY ({}) AND attnum > 0", options.oids());
     for row in control.rows("read the columns of the outbox tables", &sql).await? {
         unknown.remove(text(&row, "attname"));
     }

@@ -155,8 +155,8 @@ async fn create_index(control: &ControlConnection, context: &str, table: &Polled
 /// Returns the SQL value for the checkpoint's column `tables`. It is a `regclass[]`, which keeps pointing to the same
 /// tables after a rename, a dump and `pg_upgrade`.
 pub(crate) fn table_array(tables: &[PolledTable]) -> String {
-    let oids: Vec<String> = tables.iter().map(|table| table.name.oid()).collect();
-    format!("ARRAY[{}]::regclass[]", oids.join(", "))
+    let listed = TableName::listed(tables.iter().map(|table| &table.name));
+    format!("ARRAY(SELECT oid FROM {listed} listed ORDER BY place)::regclass[]")
 }
 
 /// Returns the statement that stores the first checkpoint, unless there is one. It returns a row if it did. `guard`

@@ -124,11 +124,8 @@ impl ChildTables {
 /// trigger (`tgtype` 7), or an `ON INSERT DO INSTEAD` rule (`ev_type` 3) that refers to a descendant. Sizes are not
 /// queried, because that waits for locks.
 fn select(options: &SourceOptions) -> String {
-    let tables = options.tables.iter().map(|table| &table.name);
-    let tables: Vec<String> =
-        tables.map(|name| format!("({}, {})", quote_literal(&name.to_string()), name.oid())).collect();
     format!(
-        "WITH RECURSIVE t(outbox, root) AS (VALUES {}), \
+        "WITH RECURSIVE t(outbox, root) AS (SELECT schema || '.' || name, oid FROM {} listed), \
          tree AS (SELECT root, root AS oid FROM t UNION SELECT root, inhrelid FROM pg_inherits JOIN tree ON inhparent = oid \
            WHERE NOT EXISTS (SELECT FROM t WHERE t.root = inhrelid)), \
          child AS (SELECT root, relispartition, relkind, relpages, pg_stat_get_tuples_inserted(oid) AS inserted, \
@@ -145,6 +142,6 @@ fn select(options: &SourceOptions) -> String {
                AND ev_enabled IN ('O', 'A') AND EXISTS (SELECT FROM pg_depend JOIN tree ON refobjid = tree.oid \
                  WHERE classid = 'pg_rewrite'::regclass AND objid = r.oid AND tree.oid <> tree.root))) AS are_routed \
          FROM t LEFT JOIN child USING (root) GROUP BY outbox, root ORDER BY outbox",
-        tables.join(", ")
+        options.listed()
     )
 }

@@ -106,7 +106,7 @@ impl PolledDatabase {
         }
         same_tables.push_str(&format!(" AND tables::oid[] @> '{{{}}}'", oids.join(",")));
         statements.push(format!(
-            "WITH found AS MATERIALIZED (SELECT concat_ws(' '{counts}) AS counts FROM waljet.checkpoint \
+            "WITH found AS MATERIALIZED (SELECT array_to_string(ARRAY[NULL{counts}], ' ') AS counts FROM waljet.checkpoint \
                WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL AND {timeline_now} = {timeline}{same_tables} \
                AND '{last}' = greatest(confirmed_lsn, \
                  (SELECT max(lsn) FROM waljet.round WHERE slot = {name} AND lsn >= '{last}'))), \

@@ -42,6 +42,9 @@ use crate::sql::quote_literal;
 /// How soon a first or a changed fingerprint is sampled again. Short, so that verification does not delay startup.
 const RESAMPLE_DELAY: Duration = Duration::from_millis(200);
 
+/// How many tables are sampled per `watch_interval`, on average. That takes about 1 % of a core.
+const TABLES_PER_INTERVAL: u32 = 300;
+
 /// How soon to retry after a fault of the publication, and how often to poll the catch-up lock.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time, a commit in the WAL is assumed to be visible. It takes longer only if a synchronous standby hangs.
@@ -315,9 +318,10 @@ impl PublicationWatcher {
         self.state.send_modify(|state| state.proven = (verified_lsn > Lsn::ZERO).then_some(verified_lsn));
         let is_resample_due =
             matches!(comparison, SampleComparison::Waiting | SampleComparison::Changed(..) | SampleComparison::Settled);
-        // Poll less often while the WAL is idle.
-        let next_tick =
-            next_aligned_tick(self.options.watch_interval * if self.unchanged_at.is_some() { 2 } else { 1 });
+        // Poll less often while the WAL is idle, and if a sample is expensive.
+        let intervals = 1 + self.options.tables.len() as u32 / TABLES_PER_INTERVAL;
+        let intervals = intervals.max(if self.unchanged_at.is_some() { 2 } else { 1 });
+        let next_tick = next_aligned_tick(self.options.watch_interval * intervals);
         Ok(if is_resample_due { next_tick.min(time::Instant::now() + RESAMPLE_DELAY) } else { next_tick })
     }
 

@@ -62,26 +62,20 @@ impl Relations {
         if tables.is_empty() {
             return Ok(Self::default());
         }
-        let numbered: Vec<String> = options
-            .tables
-            .iter()
-            .enumerate()
-            .map(|(number, table)| format!("({number}, {})", table.name.oid()))
-            .collect();
         // Read the position first. Each later statement has a newer snapshot.
         let sql = format!(
             "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
              ELSE pg_current_wal_insert_lsn() END AS at; \
-             WITH t(number, oid) AS (VALUES {tables}) SELECT t.number, c.oid, c.relkind = 'p' AS partitioned, \
+             WITH t(number, oid) AS ({tables}) SELECT t.number, c.oid, c.relkind = 'p' AS partitioned, \
              a.attname, a.atttypid, a.attisdropped, a.attgenerated <> '' AS generated, \
              EXISTS (SELECT FROM pg_publication WHERE pubname = {publication} AND pubdelete) AS deletes \
              FROM t JOIN pg_class c ON c.oid = t.oid LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 \
              ORDER BY t.number, a.attnum; \
-             WITH RECURSIVE t(number, oid) AS (VALUES {tables}), tree(number, oid) AS ( \
+             WITH RECURSIVE t(number, oid) AS ({tables}), tree(number, oid) AS ( \
                SELECT t.number, c.oid FROM t JOIN pg_class c ON c.oid = t.oid WHERE c.relkind = 'p' \
                UNION ALL SELECT tree.number, i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid) \
              SELECT number, oid AS partition FROM tree",
-            tables = numbered.join(", "),
+            tables = format_args!("SELECT place - 1, oid FROM {} listed", options.listed()),
             publication = quote_literal(&options.publication),
         );
         let mut at = Lsn::ZERO;
