@@ -1,8 +1,10 @@
--- The checkpoint's low watermark, from which a starting relay reads the stream back, and the age of the record of the
--- durable consumers.
+-- The checkpoint's low watermark, from which a starting relay reads the stream back, the age of the record of the
+-- durable consumers, and the outbox tables that a relay covers.
 
 -- This is repeated, also by roles that may not alter the tables.
 DO $$
+DECLARE
+    statement text;
 BEGIN
     IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('waljet.checkpoint') AND attname = 'low_watermark')
         AND to_regclass('waljet.checkpoint') IS NOT NULL
@@ -15,6 +17,38 @@ BEGIN
     THEN
         ALTER TABLE waljet.journal ADD COLUMN durable_consumers_at timestamptz;
         COMMENT ON COLUMN waljet.journal.durable_consumers_at IS 'When the record of the durable consumers was last known to be true. NULL: not known.';
+    END IF;
+    IF to_regclass('waljet.covered_table') IS NULL AND to_regclass('waljet.checkpoint') IS NOT NULL THEN
+        CREATE TABLE waljet.covered_table (
+            slot        text NOT NULL,
+            outbox_name text NOT NULL,
+            outbox      oid  NOT NULL,
+            state       text NOT NULL,
+            not_before  pg_lsn,
+            PRIMARY KEY (slot, outbox_name)
+        );
+        COMMENT ON TABLE waljet.covered_table IS 'The outbox tables of a relay that has several.';
+        COMMENT ON COLUMN waljet.covered_table.outbox IS 'The OID by which the checkpoint lists the table. It stays after the table was dropped.';
+        COMMENT ON COLUMN waljet.covered_table.state IS 'covered, waiting, or why the rows of a new table may be published: empty, added or returned.';
+        COMMENT ON COLUMN waljet.covered_table.not_before IS 'A new table is read once the checkpoint has passed its excluded rows, which end here.';
+
+        ALTER TABLE waljet.covered_table DISABLE ROW LEVEL SECURITY;
+
+        -- It gets the owner of the checkpoint, and the roles that read or write the checkpoint may do the same here.
+        FOR statement IN
+            SELECT format('GRANT %s ON waljet.covered_table TO %s',
+                CASE a.privilege_type WHEN 'UPDATE' THEN 'INSERT, UPDATE, DELETE' ELSE 'SELECT' END, a.grantee::regrole)
+            FROM pg_class c, aclexplode(c.relacl) a
+            WHERE c.oid = to_regclass('waljet.checkpoint') AND a.privilege_type IN ('SELECT', 'UPDATE')
+                AND a.grantee NOT IN (0, c.relowner)
+            UNION ALL
+            SELECT format('ALTER TABLE waljet.covered_table OWNER TO %s', c.relowner::regrole)
+            FROM pg_class c
+            WHERE c.oid = to_regclass('waljet.checkpoint') AND pg_has_role(c.relowner, 'USAGE')
+                AND has_schema_privilege(c.relowner, 'waljet', 'CREATE')
+        LOOP
+            EXECUTE statement;
+        END LOOP;
     END IF;
 END
 $$;

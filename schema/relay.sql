@@ -282,6 +282,19 @@ CREATE TABLE waljet.earlier_rows (
 COMMENT ON TABLE waljet.earlier_rows IS 'The hashed ids of the rows that the relay must not publish.';
 COMMENT ON COLUMN waljet.earlier_rows.bucket IS 'The last 16 bits of these hashes.';
 
+CREATE TABLE waljet.covered_table (
+    slot        text   NOT NULL,
+    outbox_name text   NOT NULL,
+    outbox      oid    NOT NULL,
+    state       text   NOT NULL,
+    not_before  pg_lsn,
+    PRIMARY KEY (slot, outbox_name)
+);
+COMMENT ON TABLE waljet.covered_table IS 'The outbox tables of a relay that has several.';
+COMMENT ON COLUMN waljet.covered_table.outbox IS 'The OID by which the checkpoint lists the table. It stays after the table was dropped.';
+COMMENT ON COLUMN waljet.covered_table.state IS 'covered, waiting, or why the rows of a new table may be published: empty, added or returned.';
+COMMENT ON COLUMN waljet.covered_table.not_before IS 'A new table is read once the checkpoint has passed its excluded rows, which end here.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.checkpoint DISABLE ROW LEVEL SECURITY;
@@ -295,6 +308,7 @@ ALTER TABLE waljet.installation DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.store_lease DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.takeover DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.earlier_rows DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.covered_table DISABLE ROW LEVEL SECURITY;
 
 -- ==== Functions ====
 

@@ -32,7 +32,7 @@ fn assembler(choice: u8) -> Assembler {
         id_prefix: None,
         body: None,
     };
-    let outbox = OutboxOptions { tables: vec![table], message_prefix: Some("m".into()), message_members: Vec::new() };
+    let outbox = OutboxOptions { tables: vec![table], message_prefix: Some("m".into()), ..OutboxOptions::default() };
     let token = if choice & 2 == 0 { UnsafeToken::Escape } else { UnsafeToken::Refuse };
     let route = Route::new("outbox.{aggregate_type}.{event_type}", token).expect("a template");
     let mode = if choice & 4 == 0 { CloudEventMode::Binary } else { CloudEventMode::Structured };

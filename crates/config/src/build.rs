@@ -352,7 +352,7 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
         let is_extra = |name: &&&str| Columns::waljet().required().all(|field| field != **name);
         members.extend(header_template_columns.iter().filter(is_extra).map(ToString::to_string));
     }
-    OutboxOptions { tables, message_members: members.into_iter().collect(), message_prefix }
+    OutboxOptions { tables, message_members: members.into_iter().collect(), message_prefix, ..OutboxOptions::default() }
 }
 
 /// Returns the additional columns that routing, headers and CloudEvents extensions read from a table, sorted by name.

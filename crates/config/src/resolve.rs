@@ -30,6 +30,9 @@ use crate::error::{CONFIG_CONFLICT, CONFIG_UNKNOWN_KEY, CONFIG_VALUE, SECRET_FIL
 /// a huge index would otherwise use up the memory.
 const MAX_TABLES: usize = 10_000;
 
+/// The maximum length of `[[outbox.tables]]`, for which the cost in PostgreSQL has been measured.
+const MAX_OUTBOX_TABLES: usize = 1_000;
+
 /// The maximum number of unknown keys reported individually. Finding a suggestion takes a millisecond for each.
 const MAX_UNKNOWN_KEYS: usize = 100;
 
@@ -195,8 +198,9 @@ fn paths(given: &[GivenValue], faults: &mut Vec<Fault>) -> Vec<(&'static Key, St
         let Some((last, GivenValue { path, origin, .. })) = numbered.max_by_key(|(number, _)| *number) else {
             continue;
         };
-        if last >= MAX_TABLES {
-            let what = format!("{path} ({origin}): expected at most {MAX_TABLES} of [[{list}]], numbered from 0");
+        let limit = if list == TABLES { MAX_OUTBOX_TABLES } else { MAX_TABLES };
+        if last >= limit {
+            let what = format!("{path} ({origin}): expected at most {limit} of [[{list}]], numbered from 0");
             faults.push(halt(CONFIG_VALUE, what));
             continue;
         }

@@ -4,8 +4,6 @@ use waljet_fault::Code;
 
 /// A command on dead letters was rejected.
 pub const DEAD_LETTER: Code = Code::halt("dead-letter");
-/// An outbox table has rows from before its relay, and nobody has decided whether they are published.
-pub const EXISTING_ROWS: Code = Code::halt("existing-rows");
 /// A command on a consumer was rejected.
 pub const CONSUMER: Code = Code::halt("consumer");
 /// Workers still need what a command would remove.
@@ -41,13 +39,6 @@ pub const CODES: &[(Code, &str)] = &[
          has the given number, or its state does not allow the command. The command may also fail to specify which \
          dead letters it applies to, or what to change. Run `waljet dead-letters list` to see the numbers and states, \
          then correct the command.",
-    ),
-    (
-        EXISTING_ROWS,
-        "An outbox table has rows from before its relay. They may be events that nobody has published, or events that \
-         another relay has published already, and waljet does not guess. Run `waljet init --backfill` to publish all \
-         of them, add `--where CONDITION` to publish only some, or run `waljet init --skip-existing` to publish none. \
-         `waljet serve` waits for one of these commands, which then needs no NATS server.",
     ),
     (
         CONSUMER,

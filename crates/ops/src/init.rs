@@ -8,6 +8,7 @@
 //! A slot sends only the rows that are committed after its creation. `existing_rows` decides about the earlier
 //! ones. Only a backfill, which reads the table directly, publishes them.
 
+mod added_tables;
 mod backfill;
 mod can_start;
 mod changes;
@@ -43,6 +44,7 @@ use waljet_postgres::{
 use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, observe};
 
+pub use self::added_tables::AddedRows;
 pub use self::backfill::{backfill, publish_existing};
 pub use self::can_start::has_invalidated_slot;
 pub use self::changes::{ChangesOnlyReporter, Warnings};

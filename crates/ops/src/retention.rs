@@ -17,6 +17,7 @@ use waljet_job::halt;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_history};
 use waljet_postgres::{CleanUp, CleanUpLock, Cleaner, slot, timeline_start};
+use waljet_relay::coverage;
 use waljet_relay::error::RETENTION;
 use waljet_relay::journal::{self, Expiry};
 use waljet_relay::readers::Readers;
@@ -56,11 +57,15 @@ struct Partitions {
 /// Cleans up once, whatever `retention.mode` says.
 pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<TableCleanUp>> {
     Box::pin(async move {
-        let relay = &relay.with_existing_columns().await?;
+        let relay = &coverage::narrow(relay).await?.with_existing_columns().await?;
+        // If every table waits, none was left out.
+        if let Some(fault) = coverage::first_waiting(relay, &coverage::read(relay).await?) {
+            return Err(fault.into());
+        }
         let mut cleaner = cleaner(relay, effect).await?;
         let has_partitions = effect.is_confirmed() && relay.retention.mode == Some(RetentionMode::Partitions);
         let (checkpoint, published) = Box::pin(published(relay, cleaner.history(), effect)).await?;
-        let tables: Vec<_> = relay.tables().collect();
+        let tables: Vec<_> = relay.tables().filter(|(_, name)| !relay.source.changes.is_pending(name)).collect();
 
         // Create partitions before checking NATS, because inserts need them even while NATS is down. `created` has the
         // new partitions of each table, and stays empty if this run does not manage partitions.

@@ -11,6 +11,7 @@ mod table;
 use waljet_config::database_url::exported;
 use waljet_config::{Config, Inputs, NATS_URL};
 use waljet_job::{Failure, Reporter, halt};
+use waljet_relay::coverage;
 
 pub use self::installation::{OfServe, with_source_of_serve};
 pub use self::slot::UnnamedSlot;
@@ -68,6 +69,14 @@ impl Choice {
             reporter.warn(&warning.into());
         }
         Ok(())
+    }
+
+    /// Leaves out the outbox tables that the relay does not read. If that cannot be told, all of them stay, and the
+    /// command itself reports what it cannot read.
+    pub async fn leave_out_unread_tables(&mut self) {
+        if let Ok(changes) = coverage::read(&self.config.relay).await {
+            self.config.relay = coverage::narrowed(&self.config.relay, changes);
+        }
     }
 
     /// Returns whether the user has named a NATS server.

@@ -175,6 +175,7 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
         outcome.report.problems.extend(problems.into_iter().filter(is_unreported));
         if !has_faults {
             outcome.report.problems.extend(problems_of_slot(&config.relay).await);
+            outcome.report.problems.extend(outbox::changed_tables(&config.relay));
             outcome.report.problems.extend(outbox::missing_columns(&config.relay).await);
             add_unsent_rows(&config.relay, &mut outcome.report).await;
         }

@@ -116,6 +116,8 @@ pub const CATCH_UP_BLIND: Code = Code::gap("catch-up-blind");
 pub const ROWS_IN_DOUBT: Code = Code::gap("rows-in-doubt");
 /// The checkpoint does not show where polling can begin.
 pub const POLL_START: Code = Code::gap("poll-start");
+/// An outbox table has rows from before its relay, and nobody has decided whether they are published.
+pub const EXISTING_ROWS: Code = Code::halt("existing-rows");
 /// An LSN or a position does not name one place in the stream.
 pub const POSITION_UNCLEAR: Code = Code::halt("position-unclear");
 /// A recorded round of polling has other rows now.
@@ -364,6 +366,13 @@ pub const CODES: &[(Code, &str)] = &[
          from its cluster and timeline is retained, and `waljet seek --consumer` also rejects an LSN that is beyond \
          both the WAL and the stream. Specify the full `Waljet-Position` header instead of the LSN. The hint lists the \
          candidates.",
+    ),
+    (
+        EXISTING_ROWS,
+        "An outbox table has rows from before its relay read it. They may be events that nobody has published, or events that \
+         another relay has published already, and waljet does not guess. Run `waljet init --backfill` to publish all \
+         of them, add `--where CONDITION` to publish only some, or run `waljet init --skip-existing` to publish none. \
+         `waljet serve` waits for one of these commands, which then needs no NATS server.",
     ),
     (
         POLL_START,

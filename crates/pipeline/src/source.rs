@@ -254,6 +254,18 @@ pub struct Visible {
 }
 
 impl Visible {
+    /// Returns a snapshot that shows no row, for a table none of whose events is before the position `after`.
+    #[must_use]
+    pub fn nothing(after: Lsn) -> Self {
+        Self { snapshot: String::new(), after }
+    }
+
+    /// Returns whether this is [`nothing`](Self::nothing).
+    #[must_use]
+    pub fn is_nothing(&self) -> bool {
+        self.snapshot.is_empty()
+    }
+
     /// Returns whether a transaction had ended when the snapshot was taken.
     #[must_use]
     pub fn shows(&self, transaction: u64) -> bool {

@@ -12,6 +12,7 @@ mod catalog;
 mod cluster;
 mod complete;
 mod contents;
+pub mod coverage;
 mod dropped_outbox;
 pub mod earlier_rows;
 pub mod existing_rows;

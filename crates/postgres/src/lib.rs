@@ -43,7 +43,7 @@ pub use connect::shared_connection::SharedControlConnection;
 pub use connect::steps::Steps;
 pub use connect::url_list::split_urls;
 pub use error::CODES;
-pub use options::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
+pub use options::{Messages, Pending, PolledTable, SourceOptions, SourceTable, TableChanges, TableName, Unread};
 pub use outbox::candidates::{event_tables, outbox_tables};
 pub use outbox::clean_up_lock::CleanUpLock;
 pub use outbox::limits::{AgeColumns, survey_tables};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_fault::Fault;
+use waljet_pgoutput::Oid;
 use waljet_pipeline::{Columns, OutboxTable};
 
 use crate::connect::options::ConnectOptions;
@@ -34,8 +35,10 @@ pub struct SourceOptions {
     pub slot: String,
     /// The publication's name, as in the catalog.
     pub publication: String,
-    /// The outbox tables. Empty if all events are logical messages.
+    /// The outbox tables that are read. Empty if all events are logical messages.
     pub tables: Vec<SourceTable>,
+    /// How the configured tables differ from those that the checkpoint covers.
+    pub changes: TableChanges,
     /// Whether to receive logical messages of `pg_logical_emit_message`, too.
     pub messages: Messages,
     /// Whether the server should stream large transactions before their commit.
@@ -60,6 +63,59 @@ pub struct SourceOptions {
     /// The outbox tables, if they are polled: see [`polling`](Self::polling). In that case, `slot` only names the
     /// checkpoint (the relay's stored position).
     pub polled: Option<Vec<PolledTable>>,
+}
+
+/// The configured tables that were added or dropped since the relay began.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TableChanges {
+    /// The tables that the relay leaves out.
+    pub unread: Vec<(TableName, Unread)>,
+    /// The tables that the relay reads, but whose rows the checkpoint says nothing about. A catch-up publishes them.
+    pub pending: Vec<(TableName, Pending)>,
+    /// The dropped tables with their former OIDs, under which the WAL may still have events.
+    pub dropped: Vec<(SourceTable, Oid)>,
+}
+
+/// Why the relay leaves a configured table out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unread {
+    /// It was dropped.
+    Dropped,
+    /// It is new, and the publication does not send its rows.
+    Unpublished,
+    /// It is new, and lacks the triggers for polling.
+    Unprepared,
+    /// It is new, and the role may not read it.
+    Unreadable,
+    /// It is new, and has rows that an operator has to decide on.
+    Undecided,
+    /// It is new, and the slot has yet to pass rows that the operator has excluded.
+    Scheduled,
+}
+
+/// Why the rows of a table that is not covered yet may be published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pending {
+    /// It had no rows when it was added.
+    Empty,
+    /// An operator has decided on its rows.
+    Added,
+    /// The same, for a table that the relay has read before, so that some of its rows may be published.
+    Returned,
+}
+
+impl TableChanges {
+    /// Returns whether the checkpoint says nothing about the rows of a table that is read.
+    #[must_use]
+    pub fn is_pending(&self, table: &TableName) -> bool {
+        self.pending.iter().any(|(name, _)| name == table)
+    }
+
+    /// Returns whether only a catch-up that is still unfinished can have published rows of a table.
+    #[must_use]
+    pub fn is_new(&self, table: &TableName) -> bool {
+        self.pending.iter().any(|(name, pending)| name == table && *pending != Pending::Returned)
+    }
 }
 
 /// An outbox table that is polled.
@@ -148,6 +204,7 @@ impl SourceOptions {
             slot: slot.into(),
             publication: publication.into(),
             tables,
+            changes: TableChanges::default(),
             messages: Messages::Off,
             streaming: true,
             wait_until_visible: true,

@@ -21,6 +21,7 @@ mod broker;
 pub mod catch_up;
 pub mod checkpoint;
 pub mod commit_point;
+pub mod coverage;
 pub mod dead_letters;
 pub mod drive;
 pub mod durables;

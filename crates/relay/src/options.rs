@@ -143,6 +143,11 @@ impl RelayOptions {
     /// one. `None` if this relay does not fire timers.
     pub fn timers(&self) -> Option<TimerOptions> {
         let default = self.tables().find(|(_, name)| **name == TimerOptions::default_outbox());
+        // Timers wait while their table is left out, rather than go to another one.
+        let is_unread = self.source.changes.unread.iter().any(|(name, _)| *name == TimerOptions::default_outbox());
+        if is_unread || default.is_none() && self.outbox.is_first_unread {
+            return None;
+        }
         let outbox = default.or_else(|| self.tables().next());
         (self.timer_mode != TimerMode::Off).then(|| TimerOptions {
             connect: self.source.connect.clone(),

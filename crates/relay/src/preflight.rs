@@ -17,7 +17,7 @@ use crate::dead_letters::RelayDeadLetters;
 use crate::observe::{Depth, add_restoration, observe};
 use crate::retention::cleans_up;
 use crate::{Call, CheckpointStore, DeadLetterStore, RelayOptions};
-use crate::{existing_slot, journal};
+use crate::{coverage, existing_slot, journal};
 
 /// The codes for missing objects that `waljet init` creates.
 const MADE_BY_INIT: [Code; 6] =
@@ -62,6 +62,10 @@ impl Preflight {
             }
             if was_reached(&postgres) {
                 postgres.extend(clean_up);
+                postgres.extend(coverage::faults(config, &config.source.changes).map(|(_, fault)| {
+                    let what = format!("{} [{}]", fault.message, fault.code);
+                    Check::warning("outbox tables", what, fault.advice.unwrap_or_default())
+                }));
                 for (table, name) in config.tables() {
                     let result = check_due_time(&config.source.connect, name, &table.columns).await;
                     postgres.extend(result.err().map(|fault| Check::fault("due time", fault)));

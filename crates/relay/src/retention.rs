@@ -252,7 +252,8 @@ async fn clean(config: &RelayOptions, state: &mut CleanupState, views: &StatusVi
         // no such checkpoint, or its snapshot is unusable, this round removes no rows.
         let passed = passed.advance(&checkpoint, &readers).filter(|passed| stored.add(passed, Instant::now()));
         let Some(last) = passed.as_ref().map(sequence) else { return expired };
-        let tables = config.tables().filter_map(|table| clean_up(config, table, stored, &dead)).collect();
+        let tables = config.tables().filter(|(_, name)| !config.source.changes.is_pending(name));
+        let tables = tables.filter_map(|table| clean_up(config, table, stored, &dead)).collect();
         let Some((open_cleaner, _)) = cleaner.as_mut().filter(|_| config.retention.mode.is_some()) else {
             return expired;
         };

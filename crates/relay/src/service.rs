@@ -6,6 +6,7 @@ mod notify;
 mod publishing;
 mod refilling;
 mod repairing;
+mod tables;
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -128,9 +129,8 @@ impl<'a> RelayService<'a> {
         Box::pin(async move {
             let _notifier = notify::start(&self.handle, &self.config.invocation);
             tokio::select! {
-                ended = self.publish_and_catch_up(&mut shutdown, traces, reporter) => ended,
+                ended = self.follow_tables(&mut shutdown, traces, reporter) => ended,
                 never = self.handle.take_samples() => match never {},
-                never = Box::pin(self.process.standby.keep_checking(self.config, &self.handle)) => match never {},
             }
         })
     }

@@ -19,8 +19,8 @@ use waljet_job::halt;
 use waljet_pipeline::journal::{JournaledStream, StreamState};
 use waljet_pipeline::{BrokerView, Checkpoint, ReplaySelection, SurveyedEvent, survey};
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::installation::backfill;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, OwnRows, Recording, StreamBefore};
+use waljet_postgres::installation::{backfill, coverage};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::time_zone::instant_sql;
 use waljet_postgres::{ReplaySource, SharedControlConnection, SqlSession, TableName, end_of_wal};
@@ -140,6 +140,28 @@ pub fn find_uncovered_rows(config: &RelayOptions) -> Call<'_, Result<Option<Tabl
             }
         }
         Ok(None)
+    })
+}
+
+/// Records the operator's decision on tables that are added to a relay: only the rows that meet the checked condition
+/// `published` are its own. `added` has only these tables. Returns the number of the other rows.
+pub fn record_added<'a>(
+    config: &'a RelayOptions,
+    added: &'a RelayOptions,
+    published: Option<&'a str>,
+) -> Call<'a, Result<u64, Fault>> {
+    Box::pin(async move {
+        // The relay has not begun later for having another table.
+        let stream = EarlierRows::read(&config.source, &Vec::from_iter(config.tables())).await?.stream;
+        let (stream, recording) = (stream.unwrap_or_default(), Recording::begin_beside_others(&added.source).await?);
+        let mut all = 0;
+        for (table, name) in added.tables() {
+            let rows =
+                recording.add((table, name), published.map_or(OwnRows::None, OwnRows::Matching), &stream).await?;
+            coverage::permit(&recording, name, rows > 0 && !config.polls()).await?;
+            all += rows;
+        }
+        recording.commit().await.map(|()| all)
     })
 }
 

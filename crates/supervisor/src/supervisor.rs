@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use waljet_config::ProcessCommand;
 use waljet_fault::{Action, Fault};
 use waljet_job::{Failure, Job, Shutdown, Trigger};
-use waljet_ops::error::{EXISTING_ROWS, MAY_BE_COPY};
-use waljet_pipeline::error::NOT_DRAINED;
+use waljet_ops::error::MAY_BE_COPY;
+use waljet_pipeline::error::{EXISTING_ROWS, NOT_DRAINED};
 use waljet_postgres::Steps;
 
 use crate::machine::command::Phases;

@@ -175,7 +175,16 @@ impl Global {
     }
 
     /// Completes the configuration with the settings that the installation has stored.
-    async fn resolve_servers(&self, mut choice: Choice) -> Result<Choice, Failure> {
+    async fn resolve_servers(&self, choice: Choice) -> Result<Choice, Failure> {
+        let mut choice = Box::pin(self.resolve_with_all_tables(choice)).await?;
+        if self.needs_of_serve != OfServe::Nothing {
+            Box::pin(choice.leave_out_unread_tables()).await;
+        }
+        Ok(choice)
+    }
+
+    /// Like [`resolve_servers`](Self::resolve_servers), but keeps the outbox tables that the relay does not read.
+    async fn resolve_with_all_tables(&self, mut choice: Choice) -> Result<Choice, Failure> {
         choice.check(self.access, &self.terminal())?;
         // Whether `waljet serve` runs this installation. Hints then name that command.
         let is_served = choice.follow(self.needs_of_serve, self.unnamed_slot, &self.terminal()).await?;

@@ -13,6 +13,7 @@ mod producers;
 mod retention;
 mod routes;
 mod subject_column;
+mod tables;
 mod templates;
 mod time_zones;
 mod values;

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, insert, not_ready_for, rig, run_cli, run_ends, settings, slot_free, sql_on, stored};
+use waljet_integration::{
+    LIMIT, fails, insert, not_ready_for, rig, run_cli, run_ends, settings, slot_free, sql_on, stored,
+};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{all_stored, count, done, events, polled, wait_for_count};
@@ -145,6 +147,7 @@ async fn rows_of_a_table_that_is_added_with_the_change_to_polling_are_published(
     publish_ten_from_the_slot(&mut rig).await?;
     rig.set("postgres.source", "poll")?;
     rig.set_raw("outbox.tables", r#"[{ table = "public.second" }]"#)?;
-    rig.init().await?;
+    fails(&rig, &["init"], 2, "existing-rows").await?.says(&["public.second"]);
+    done(&rig, &["init", "--backfill"]).await?;
     catch_up(&mut rig, 13).await
 }

@@ -27,12 +27,21 @@ const TARGET: &str = "[[targets]]\nname = 't#'\nurl = 'https://a.example/#'";
 
 /// With quadratic work, each of these takes several times as long as the test waits.
 #[tokio::test]
-async fn each_array_may_have_10_000_tables() -> Result<()> {
+async fn targets_and_rules_may_have_10_000_entries() -> Result<()> {
     let rule = "[[route.rules]]\nevent_type = ['e#']\nsubject = 'outbox.e#'";
-    for table in [TARGET, rule, "[[outbox.tables]]\ntable = 'public.t#'"] {
+    for table in [TARGET, rule] {
         let (code, errors) = validate(table, 10_000, &[]).await?;
         ensure!(code == Some(0), "{table}: {errors:.500}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn at_most_1_000_outbox_tables_may_be_added() -> Result<()> {
+    let table = "[[outbox.tables]]\ntable = 'public.t#'";
+    assert_eq!(validate(table, 1_000, &[]).await?.0, Some(0));
+    let (code, errors) = validate(table, 1_001, &[]).await?;
+    ensure!(code == Some(2) && errors.contains("at most 1000 of [[outbox.tables]]"), "{errors:.500}");
     Ok(())
 }
 

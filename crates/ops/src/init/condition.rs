@@ -45,8 +45,13 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
     if unfinished(source, control).await?.is_none() {
         ensure_no_relay(relay, condition).await?;
     }
+    check_sql(relay, condition).await
+}
+
+/// Checks that the condition is valid for each table.
+pub(super) async fn check_sql(relay: &RelayOptions, condition: &str) -> Result<(), Failure> {
     for (_, table) in relay.tables() {
-        check_condition(source, table, condition).await.map_err(|fault| {
+        check_condition(&relay.source, table, condition).await.map_err(|fault| {
             // Only an SQL error from the server means that the condition itself is wrong.
             if fault.code == PRIVILEGE || ServerError::of(&fault).is_none() {
                 return Failure::from(fault);

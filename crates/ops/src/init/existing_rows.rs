@@ -24,7 +24,7 @@ use waljet_fault::{Action, Fault, Hint, counted, hint};
 use waljet_job::{Failure, Job, halt};
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::diagnosis::{Cause, Fact, diagnose};
-use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING};
+use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING, EXISTING_ROWS};
 use waljet_postgres::error::{CATCH_UP, STANDBY};
 use waljet_postgres::installation::existing_rows::{self, ExistingRows, MANY_ROWS};
 use waljet_postgres::installation::{Installation, copied_at};
@@ -36,7 +36,6 @@ use waljet_relay::{CheckpointStore, RelayOptions, checkpoint, observe};
 
 use super::backfill::warn_of_superuser;
 use super::{InitRequest, InitStep, StepReporter, condition, first_start, subscribers};
-use crate::error::EXISTING_ROWS;
 use crate::slot;
 
 /// How the relay begins.

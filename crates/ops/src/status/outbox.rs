@@ -4,9 +4,10 @@
 use tokio::time::timeout;
 use waljet_fault::{Fault, counted};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, DeadLetterState, Scope};
-use waljet_relay::RelayOptions;
+use waljet_postgres::Unread;
 use waljet_relay::assemble::FaultSummary;
 use waljet_relay::dead_letters::RelayDeadLetters;
+use waljet_relay::{RelayOptions, coverage};
 
 use super::ALL_HOSTS_TIMEOUT;
 use crate::overview::{self, Condition, Problem, SystemPart};
@@ -22,6 +23,24 @@ pub(super) async fn missing_columns(relay: &RelayOptions) -> Vec<Problem> {
         Problem { hint, ..Problem::new(SystemPart::Outbox, "", Condition::Attention, "column missing", what) }
     };
     faults.into_iter().map(problem).collect()
+}
+
+/// Reports the configured tables that are left out, and those whose rows a catch-up has yet to publish.
+pub(super) fn changed_tables(relay: &RelayOptions) -> Vec<Problem> {
+    let changes = &relay.source.changes;
+    let unread = coverage::faults(relay, changes).map(|(unread, Fault { message, code, advice: hint, .. })| {
+        let (condition, state) = match unread {
+            Unread::Dropped => (Condition::Attention, "table dropped"),
+            _ => (Condition::Stuck, "table waits"),
+        };
+        Problem { hint, ..Problem::new(SystemPart::Outbox, "", condition, state, format!("{message} [{code}]")) }
+    });
+    let pending = changes.pending.iter().map(|(table, _)| {
+        let what = format!("the relay has not begun to publish table {table}");
+        Problem::new(SystemPart::Outbox, "", Condition::Stuck, "table waits", what)
+            .hint("a running relay does that by itself, if it was started with this table in its configuration")
+    });
+    unread.chain(pending).collect()
 }
 
 pub(super) fn failed_clean_up(FaultSummary { code, message, hint, .. }: FaultSummary) -> Problem {

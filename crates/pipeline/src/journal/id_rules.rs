@@ -28,17 +28,18 @@ impl IdRule {
     pub fn of(outbox: &OutboxOptions) -> Self {
         Self {
             from: 0,
-            tables: outbox.tables.iter().map(|table| (table.to_string(), outbox.event_ids(table))).collect(),
+            tables: outbox.configured().map(|table| (table.to_string(), outbox.event_ids(table))).collect(),
         }
     }
 
     /// Maps the rule to the tables that are configured now.
     #[must_use]
     pub fn for_tables(&self, outbox: &OutboxOptions) -> TableIds {
-        let names: Vec<String> = outbox.tables.iter().map(ToString::to_string).collect();
+        let names: Vec<String> = outbox.configured().map(ToString::to_string).collect();
         // If one table has appeared and another has disappeared, assume a rename.
         let mut removed_tables = self.tables.iter().filter(|(name, _)| !names.contains(name)).map(|(_, ids)| ids);
-        names.iter().map(|name| self.tables.get(name).or_else(|| removed_tables.next()).cloned()).collect()
+        let read = names.iter().take(outbox.tables.len());
+        read.map(|name| self.tables.get(name).or_else(|| removed_tables.next()).cloned()).collect()
     }
 
     /// Returns `rules` with this rule in effect from a sequence on; `None` if it already is.

@@ -11,6 +11,10 @@ use crate::message::time_zone::{ColumnZone, TimeZone};
 pub struct OutboxOptions {
     /// The tables whose new rows are events.
     pub tables: Vec<OutboxTable>,
+    /// The configured tables that are not read. The WAL and the dead letters may still have their events.
+    pub unread: Vec<OutboxTable>,
+    /// Whether the first configured table is the first of `unread`.
+    pub is_first_unread: bool,
     /// The prefix of the `pg_logical_emit_message` messages that are events; `None` if there are none.
     pub message_prefix: Option<String>,
     /// Additional members of such messages that are used in subjects or headers, like [`Columns::further`].
@@ -21,10 +25,11 @@ impl OutboxOptions {
     /// Returns how the row ids of one of the tables become event ids.
     #[must_use]
     pub fn event_ids(&self, table: &OutboxTable) -> EventIds {
+        let first = if self.is_first_unread { self.unread.first() } else { self.tables.first() };
         match table.id_prefix.as_deref() {
             Some("") => EventIds::Plain,
             Some(prefix) => EventIds::All(prefix.to_owned()),
-            None if self.tables.first().is_none_or(|first| first == table) => EventIds::Plain,
+            None if first.is_none_or(|first| first == table) => EventIds::Plain,
             None => EventIds::of_several(&table.to_string()),
         }
     }
@@ -36,6 +41,11 @@ impl OutboxOptions {
             table.columns.not_before = None;
         }
         self
+    }
+
+    /// Returns all configured tables: those that are read, and then the others.
+    pub fn configured(&self) -> impl Iterator<Item = &OutboxTable> {
+        self.tables.iter().chain(&self.unread)
     }
 
     /// Adds additional columns, which need not exist in every table.

@@ -89,7 +89,7 @@ impl EarlierRows {
                 is_earlier = format!("({} > {newest}) IS NOT TRUE AND {is_earlier}", micros(Some(&time)));
             }
             *condition = Some(is_earlier);
-            found.by_condition = flag(&row, "by_condition");
+            found.by_condition |= flag(&row, "by_condition");
             let (created, sequence) = (parsed(&row, "stream_created")?, parsed(&row, "stream_sequence")?);
             found.stream = Some(StreamBefore { created, sequence });
         }
@@ -147,7 +147,7 @@ impl EarlierRows {
         if as_owner(&control, &excluded_by_condition).await?.is_some() {
             return Ok(false);
         }
-        remove(&control, &slot).await.map(|()| true)
+        remove(&control, &slot, "true").await.map(|()| true)
     }
 }
 
@@ -167,14 +167,27 @@ pub enum OwnRows<'a> {
 /// A transaction that replaces the record of the earlier rows. It sees the rows that were committed at its start.
 #[derive(Debug)]
 pub struct Recording {
-    control: ControlConnection,
+    pub(super) control: ControlConnection,
     /// The slot's name, as an SQL literal.
-    slot: String,
+    pub(super) slot: String,
 }
 
 impl Recording {
     /// Begins when the present writers of the `awaited` tables have ended.
     pub async fn begin(source: &SourceOptions, awaited: &[&TableName]) -> Result<Self, Fault> {
+        let recording = Self::begin_transaction(source, awaited).await?;
+        remove(&recording.control, &recording.slot, "true").await.map(|()| recording)
+    }
+
+    /// Like [`begin`](Self::begin), but replaces only the record of the tables of `source`, and awaits them all.
+    pub async fn begin_beside_others(source: &SourceOptions) -> Result<Self, Fault> {
+        let tables = Vec::from_iter(source.tables.iter().map(|table| &table.name));
+        let recording = Self::begin_transaction(source, &tables).await?;
+        let is_replaced = format!("outbox::oid = ANY ({})", source.oids());
+        remove(&recording.control, &recording.slot, &is_replaced).await.map(|()| recording)
+    }
+
+    async fn begin_transaction(source: &SourceOptions, awaited: &[&TableName]) -> Result<Self, Fault> {
         let control = ControlConnection::connect(&source.connect).await?;
         if !has_tables(&control).await? {
             return Err(Fault::acting(
@@ -192,9 +205,7 @@ impl Recording {
         let locks: String =
             source.tables.iter().map(|table| format!("LOCK {} IN ACCESS SHARE MODE;", table.name.quoted())).collect();
         control.begin_locked(CONTEXT, REPEATABLE_READ, &locks).await?;
-        let slot = quote_literal(&source.slot);
-        remove(&control, &slot).await?;
-        Ok(Self { control, slot })
+        Ok(Self { control, slot: quote_literal(&source.slot) })
     }
 
     /// Records the earlier rows of a table, and returns their number.
@@ -276,10 +287,10 @@ async fn has_tables(control: &ControlConnection) -> Result<bool, Fault> {
     Ok(flag(&control.row(CONTEXT, &sql).await?, "present"))
 }
 
-async fn remove(control: &ControlConnection, slot: &str) -> Result<(), Fault> {
+async fn remove(control: &ControlConnection, slot: &str, condition: &str) -> Result<(), Fault> {
     let sql = format!(
-        "WITH hashes AS (DELETE FROM waljet.earlier_rows WHERE slot = {slot})
-        DELETE FROM waljet.takeover WHERE slot = {slot} RETURNING NULL"
+        "WITH hashes AS (DELETE FROM waljet.earlier_rows WHERE slot = {slot} AND {condition})
+        DELETE FROM waljet.takeover WHERE slot = {slot} AND {condition} RETURNING NULL"
     );
     as_owner(control, &sql).await.map(drop)
 }

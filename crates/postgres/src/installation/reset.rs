@@ -22,13 +22,14 @@ const CONTEXT: &str = "remove the events";
 const RESET_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The tables that are emptied. `TRUNCATE` would wait for each open transaction that has only read one of them.
-const EMPTIED: [&str; 15] = [
+const EMPTIED: [&str; 16] = [
     "timer",
     "round",
     "journal",
     "journal_page",
     "takeover",
     "earlier_rows",
+    "covered_table",
     "dead_letter",
     "inbox",
     "inbox_forgotten",

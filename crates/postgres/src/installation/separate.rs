@@ -20,8 +20,9 @@ const CONTEXT: &str = "separate the copy from its original";
 const SEPARATE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The tables of relays. Which of them exist depends on the configuration.
-const RELAY_TABLES: [&str; 8] = [
+const RELAY_TABLES: [&str; 9] = [
     "checkpoint",
+    "covered_table",
     "round",
     "journal",
     "journal_page",

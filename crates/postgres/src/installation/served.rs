@@ -23,7 +23,7 @@ use waljet_pipeline::error::{POLL_START, SLOT_MOVED};
 use waljet_pipeline::poll::POLLED;
 
 use super::location::{CONFIRMED, OBJECT_IDS, RUN};
-use super::{LACKS_KEYS, earlier_rows};
+use super::{LACKS_KEYS, coverage, earlier_rows};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
@@ -354,8 +354,8 @@ impl Served {
                 sql.push_str(&format!("UPDATE waljet.{table} SET slot = {slot} WHERE slot = {other};"));
             }
         }
-        for table in earlier_rows::TABLES {
-            // Copy and delete, because a relay has no UPDATE privilege on these tables. First remove any record under
+        for table in earlier_rows::TABLES.into_iter().chain([coverage::TABLE]) {
+            // Copy and delete, because a relay has no UPDATE privilege on the earlier rows. First remove any record under
             // the new name, which a copy of a database may have inherited.
             if self.has(table).await? {
                 sql.push_str(&format!(

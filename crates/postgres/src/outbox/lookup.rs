@@ -263,7 +263,7 @@ impl RowLookup {
     }
 
     /// Returns for each event the index of the first table that has its row.
-    async fn locate(&self, entries: &[JournalEntry]) -> Result<Vec<Option<usize>>, Fault> {
+    async fn locate(&mut self, entries: &[JournalEntry]) -> Result<Vec<Option<usize>>, Fault> {
         let rules: Vec<_> = entries.iter().map(|entry| self.fitting_ids(entry)).collect();
         let mut located = vec![None; entries.len()];
         for (number, table) in self.tables.iter().enumerate() {

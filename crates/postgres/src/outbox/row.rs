@@ -225,6 +225,7 @@ pub fn has_copied_rows(options: &RowOptions) -> BoxFuture<'_, Result<bool, Fault
 
 /// Returns the `WHERE` clause for published rows that are not certainly stored.
 pub(crate) fn not_stored(stored: Option<&(String, Visible)>, filter: Option<&str>) -> String {
+    let stored = stored.filter(|(_, stored)| !stored.is_nothing());
     let stored = stored.map(|(xid, stored)| format!("{} IS NOT TRUE", writer::is_stored(xid, stored)));
     let conditions: Vec<String> = stored.into_iter().chain(filter.map(|filter| format!("({filter})"))).collect();
     if conditions.is_empty() { String::new() } else { format!(" WHERE {}", conditions.join(" AND ")) }

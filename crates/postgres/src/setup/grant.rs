@@ -18,7 +18,7 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, ROLE_MISSING};
-use crate::installation::earlier_rows;
+use crate::installation::{coverage, earlier_rows};
 use crate::options::TableName;
 use crate::setup::init_lock::acquire_init_lock;
 use crate::setup::polling::objects::ROUND_TABLE;
@@ -91,7 +91,7 @@ pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Gran
     if options.checkpoint {
         all.table(own(CHECKPOINT_TABLE), &["SELECT", "INSERT", "UPDATE"]);
         // The last two are for `waljet serve`.
-        for table in JOURNAL_TABLES.into_iter().chain(["installation", "store_lease"]) {
+        for table in JOURNAL_TABLES.into_iter().chain([coverage::TABLE, "installation", "store_lease"]) {
             all.table(own(table), &JOURNAL_PRIVILEGES);
         }
     }

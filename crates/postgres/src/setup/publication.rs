@@ -217,6 +217,14 @@ impl Published {
         self.all.iter().any(|membership| membership.is_uncertain)
     }
 
+    /// Whether some tables are missing, and the publication sends all others.
+    pub(crate) fn lacks_only_tables(&self, options: &SourceOptions) -> bool {
+        let mut present = self.of(options).filter(|(membership, _)| membership.kind.is_some()).peekable();
+        present.peek().is_some()
+            && self.all.iter().any(|membership| membership.kind.is_none())
+            && present.all(|(membership, table)| membership.fault(&options.publication, &table.name).is_none())
+    }
+
     /// Whether the publication exists.
     pub(crate) fn exists(&self) -> bool {
         self.all.iter().any(|membership| membership.exists)

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use tracing::{info, warn};
 use waljet_event::{Lsn, SubjectSpace, Timestamp};
-use waljet_fault::Fault;
+use waljet_fault::{Action, Fault};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::now;
 use waljet_pipeline::journal::Recorder;
 use waljet_pipeline::poll::LeaseClaim;
 use waljet_pipeline::restore::catch_up::{
-    Compare, KeptSlot, RecoveryBackend, ServerState, SlotPosition, TableSnapshot,
+    Compare, KeptSlot, RecoveryBackend, RecoveryOptions, ServerState, SlotPosition, TableSnapshot,
 };
 use waljet_pipeline::{IdDigest, OutboxTable, ReplaySelection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
@@ -30,12 +30,12 @@ use waljet_postgres::sql::quote_ident;
 use waljet_postgres::time_zone::value_at;
 use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{
-    AgeColumns, Failover, ReplaySource, SlotLifetime, SlotState, TableName, TableOptions, TableRows, TableSource,
-    are_same_tables,
+    AgeColumns, Failover, Pending, ReplaySource, SlotLifetime, SlotState, TableName, TableOptions, TableRows,
+    TableSource, are_same_tables,
 };
 
 use super::owner::RecoveryLock;
-use crate::{RelayOptions, journal};
+use crate::{RelayOptions, coverage, journal};
 
 /// How a catch-up creates its slot.
 #[derive(Clone, Copy, Debug)]
@@ -103,7 +103,13 @@ fn row_filter(
 impl RecoveryServers<()> {
     /// Creates a read-only backend. Reads from the database which rows must never be published (see [`row_filter`]).
     pub(super) async fn read(config: &RelayOptions, compare: Compare) -> Result<Self, Fault> {
-        let config = config.with_existing_columns().await?;
+        // Another relay may have published the rows of a new table since the options were narrowed.
+        let changes = coverage::read(config).await?;
+        if let Some(fault) = coverage::first_waiting(config, &changes) {
+            return Err(Fault { action: Action::Retry, ..fault });
+        }
+        let mut config = config.with_existing_columns().await?;
+        config.source.changes.pending = changes.pending;
         let tables = Vec::from_iter(config.tables());
         let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
         let unsent = Box::pin(Installation::inspect(&config.source)).await?.unsent_rows().await?;
@@ -169,6 +175,30 @@ impl<Lock> RecoveryServers<Lock> {
         }
     }
 
+    /// Returns what a snapshot of the checkpoint proves about a table: nothing, if the table is new.
+    pub(super) fn snapshot_for(&self, table: &TableName, stored: Option<&Visible>) -> Option<Visible> {
+        let is_new = self.config.source.changes.is_new(table);
+        stored.map(|stored| if is_new { Visible::nothing(stored.after) } else { stored.clone() })
+    }
+
+    /// Adapts the options of a catch-up to the tables that it adds.
+    pub(super) fn with_pending_tables(&self, options: RecoveryOptions) -> RecoveryOptions {
+        let pending = &self.config.source.changes.pending;
+        let has_returned = pending.iter().any(|(_, pending)| *pending == Pending::Returned);
+        let is_decided = |name: &TableName| pending.iter().any(|(other, why)| other == name && *why != Pending::Empty);
+        let is_ordered = |(table, name): (&OutboxTable, _)| table.columns.sequence.is_some() || is_decided(name);
+        RecoveryOptions {
+            // The snapshot shows both the published rows of such a table, and those that it has received since.
+            compare: match options.compare {
+                Compare::Unconfirmed if has_returned => Compare::Uncovered,
+                compare => compare,
+            },
+            // As at a first backfill, the operator has asked for these rows in whatever order they can be read.
+            is_attended: options.is_attended || !pending.is_empty() && self.config.tables().all(is_ordered),
+            ..options
+        }
+    }
+
     /// Describes, for each table, the rows that a catch-up reads. `stored` is a PostgreSQL snapshot whose visible rows
     /// are known to be in the stream. They can be skipped only if the table has a column with the transaction id.
     fn table_rows(&self, stored: Option<&Visible>) -> Vec<TableRows> {
@@ -178,7 +208,7 @@ impl<Lock> RecoveryServers<Lock> {
                 table: name.clone(),
                 sequence: table.columns.sequence.clone(),
                 created_at: table.columns.created_at.clone(),
-                stored: table.columns.xid.clone().zip(stored.cloned()),
+                stored: table.columns.xid.clone().zip(self.snapshot_for(name, stored)),
                 filter: filter.clone(),
             })
             .collect()

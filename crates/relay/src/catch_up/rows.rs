@@ -63,13 +63,20 @@ impl<O> RecoveryServers<O> {
                     id: table.columns.id.clone(),
                     created_at: table.columns.created_at.clone(),
                     zone: table.columns.created_at_zone.clone(),
-                    stored: table.columns.xid.clone().zip(stored.cloned()),
+                    stored: table.columns.xid.clone().zip(self.snapshot_for(name, stored)),
                 },
                 event_ids: self.config.outbox.event_ids(table),
                 xid_column: table.columns.xid.as_deref(),
                 filter: filter.as_deref(),
             })
             .collect()
+    }
+
+    /// Describes the tables to which a snapshot applies.
+    fn covered_tables(&self, snapshot: &Visible) -> Vec<TableQuery<'_>> {
+        let mut tables = self.outbox_tables(Some(snapshot));
+        tables.retain(|table| !self.config.source.changes.is_new(&table.rows.table));
+        tables
     }
 
     /// Calls `each` for the dead letters in a scope that have an event id. A store that does not exist has none.
@@ -142,7 +149,13 @@ impl<O> Rows for RecoveryServers<O> {
 
     /// Keeps the limits that apply to the current age columns of the tables.
     fn fit(&self, limits: TableLimits) -> TableLimits {
-        self.ages.iter().filter_map(|columns| Some((columns.key(), columns.limit_in(&limits)?))).collect()
+        // The limit under the name of a new table is that of a dropped one.
+        let covered = self
+            .ages
+            .iter()
+            .zip(self.config.tables())
+            .filter(|(_, (_, name))| !self.config.source.changes.is_new(name));
+        covered.filter_map(|(columns, _)| Some((columns.key(), columns.limit_in(&limits)?))).collect()
     }
 
     fn broker(&self) -> impl BrokerView {
@@ -188,8 +201,12 @@ impl<O> Rows for RecoveryServers<O> {
         for (TableQuery { rows, event_ids, filter, .. }, columns) in
             self.outbox_tables(stored).into_iter().zip(&self.ages)
         {
-            let key = columns.key();
-            let each_row = |row_id: &str, age| each(&key, IdDigest::of(&event_ids.event_id(row_id)), age);
+            let (key, is_new) = (columns.key(), self.config.source.changes.is_new(&rows.table));
+            let each_row = |row_id: &str, age| {
+                // However old a row of a new table is, it is new to the relay, so its event cannot have expired.
+                let age = if is_new { RowAge { created_at: Some(i64::MAX), ..RowAge::default() } } else { age };
+                each(&key, IdDigest::of(&event_ids.event_id(row_id)), age);
+            };
             columns.ages((&rows, filter), snapshot, each_row).await?;
         }
         Ok(())
@@ -213,7 +230,7 @@ impl<O> Rows for RecoveryServers<O> {
     /// Returns whether any table may contain reused transaction ids. A database restored to a time before the snapshot
     /// assigns the same ids again, and the snapshot would then make new rows look stored.
     async fn may_reuse_xids(&self, snapshot: &Visible, at: Timestamp) -> Result<bool, Fault> {
-        for table in self.outbox_tables(Some(snapshot)) {
+        for table in self.covered_tables(snapshot) {
             if may_reuse_xids(&table.rows, at).await? {
                 return Ok(true);
             }
@@ -224,7 +241,7 @@ impl<O> Rows for RecoveryServers<O> {
     /// Returns whether any table may contain rows copied from another cluster. Such a row has a transaction id from
     /// that cluster, which cannot be compared with the snapshot.
     async fn has_copied_rows(&self, snapshot: &Visible) -> Result<bool, Fault> {
-        for table in self.outbox_tables(Some(snapshot)) {
+        for table in self.covered_tables(snapshot) {
             if has_copied_rows(&table.rows).await? {
                 return Ok(true);
             }

@@ -14,8 +14,8 @@ use waljet_postgres::RowLookup;
 use waljet_stream::Part;
 
 use super::retained::RetainedWal;
-use crate::RelayOptions;
 use crate::dead_letters::RelayDeadLetters;
+use crate::{RelayOptions, coverage};
 
 /// Rebuilds messages from the outbox tables and the store of dead letters.
 pub(crate) struct OriginalMessages<'a> {
@@ -64,6 +64,8 @@ impl<'a> OriginalMessages<'a> {
     }
 
     async fn open(config: &RelayOptions, rules: Option<Vec<IdRule>>) -> Result<(RowLookup, Restorer), Fault> {
+        // A reader of the archive keeps its options while tables come and go. Its role may not see their records.
+        let config = &Box::new(coverage::narrow(config).await.unwrap_or_else(|_| config.clone()));
         let rules = if let Some(rules) = rules { rules } else { super::id_rules(config).await? };
         let rows = RowLookup::open(&config.source, &config.outbox).await?.with_id_rules(&rules, &config.outbox);
         let restorer = Restorer::new(config.message_options(), &rows.layouts())?;

@@ -19,10 +19,11 @@ use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, Parts, Roles, Start, first_start};
 use waljet_ops::repair::AFTER_RESTORE;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING};
+use waljet_postgres::Unread;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::installation::served::{LastStart, Served, SourceChoice};
 use waljet_postgres::provision::set_up_alone;
-use waljet_relay::{RelayOptions, journal};
+use waljet_relay::{RelayOptions, coverage, journal};
 
 use super::settings::{BaseSettings, Installed};
 use super::{Context, after_dev};
@@ -128,11 +129,16 @@ impl SetUp<'_> {
             Box::pin(check_journal(&config.relay)).await?;
         }
 
+        // A dropped table is not created again, and one that is not in the publication holds up no other.
+        let changes = coverage::read(&config.relay).await?;
+        let mut to_set_up = Box::new(Config::clone(&config));
+        to_set_up.relay = coverage::without(&config.relay, &changes, &[Unread::Dropped, Unread::Unpublished]);
+
         // Create the missing objects. If `dispatch.databases` is set, `add_tables_of_readers` creates the dispatcher's.
         let with = Parts { dispatch: !config.dispatch.names_databases, deliver: false };
         let keeps_position = !is_new && polls == config.relay.polls();
         let request = InitRequest { waits_for_decision: true, keeps_position, with, ..InitRequest::default() };
-        let start = init::init(&config, &request, &ChangesOnlyReporter(*host)).await?;
+        let start = init::init(&to_set_up, &request, &ChangesOnlyReporter(*host)).await?;
         let is_later = matches!(start, Start::Publish | Start::Undecided(_));
         if base.is_creating.get() && base.own_nats.is_some() && !config.relay.polls() {
             // If the role may not store the first checkpoint, go on: the relay stores one later.

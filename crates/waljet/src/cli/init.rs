@@ -6,7 +6,7 @@ use waljet_config::{Config, Inputs, typed_database};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_job::{Exit, Failure, Reporter};
 use waljet_ops::admission;
-use waljet_ops::init::{self, InitRequest, Roles, Start, first_start};
+use waljet_ops::init::{self, AddedRows, InitRequest, Roles, Start, first_start};
 use waljet_ops::servers::Choice;
 use waljet_ops::slot::reporting_waits;
 use waljet_ops::targets::exempt_targets;
@@ -140,7 +140,8 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
 async fn relay(global: &Global, choice: Choice, request: &mut InitRequest) -> Result<Option<Config>, Failure> {
     let (terminal, names_nats) = (&global.terminal(), choice.names_nats());
     Box::pin(init::upgrade_own_database(&choice.config, terminal)).await?;
-    let config = Box::pin(resolve_own_database(global, choice)).await?;
+    let mut config = Box::pin(resolve_own_database(global, choice)).await?;
+    let added_rows = AddedRows::take(&mut config.relay, request).await?;
     list_exempt_targets(global, &config).await;
     if (!names_nats || config.relay.has_own_broker) && init::record_for_serve(&config, request, terminal).await? {
         return Ok(None);
@@ -158,6 +159,9 @@ async fn relay(global: &Global, choice: Choice, request: &mut InitRequest) -> Re
     request.keeps_position =
         request.without_stream || !request.backfill && Box::pin(init::has_invalidated_slot(&config.relay)).await;
     let start = init::init(&config, request, terminal).await?;
+    if let Some(added_rows) = added_rows {
+        added_rows.record(&config.relay, terminal).await?;
+    }
     Ok((request.backfill || matches!(start, Start::Publish)).then_some(config))
 }
 
@@ -169,7 +173,7 @@ async fn list_exempt_targets(global: &Global, config: &Config) {
 
 /// Resolves the servers, and rejects a database that belongs to another installation.
 async fn resolve_own_database(global: &Global, choice: Choice) -> Result<Config, Failure> {
-    let config = Box::pin(global.resolve_servers(choice)).await?.config;
+    let config = Box::pin(global.resolve_with_all_tables(choice)).await?.config;
     admission::objection(&config).await.map_or(Ok(config), |refusal| Err(refusal.into()))
 }
 

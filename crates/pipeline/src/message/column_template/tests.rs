@@ -51,6 +51,7 @@ impl TestRelay {
             tables: vec![table],
             message_prefix: Some("m".into()),
             message_members: vec!["value".into()],
+            ..OutboxOptions::default()
         };
         let route = Route::new("outbox.{event_type}", UnsafeToken::Escape).unwrap();
         Self(Composer::new(&outbox, route, HeaderOptions { templates, ..HeaderOptions::default() }))

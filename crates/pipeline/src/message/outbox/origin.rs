@@ -56,7 +56,7 @@ impl EventOrigin {
                 EventIds::of_several(&format!("message:{prefix}"))
             },
         });
-        let mut all: Vec<Self> = options.tables.iter().map(table).chain(messages).collect();
+        let mut all: Vec<Self> = options.configured().map(table).chain(messages).collect();
         if all.len() > 1 {
             for origin in &mut all {
                 origin.context = Some(Context { table: Some(origin.name.clone()), columns: Vec::new() }.to_json());

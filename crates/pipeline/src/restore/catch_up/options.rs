@@ -83,10 +83,10 @@ impl RecoveryOptions {
         // Whether the rows in the checkpoint's snapshot still count as published.
         let keeps_snapshot = match self.compare {
             Compare::Unconfirmed | Compare::ChosenAfterExpiry => true,
-            Compare::Chosen => false,
+            Compare::Chosen | Compare::Uncovered => false,
             // When polling, all rows are compared. With a slot, the backfill continues an interrupted catch-up, and
             // keeps that catch-up's snapshot.
-            Compare::Uncovered | Compare::All => server.publication.as_deref() != Some(POLLED),
+            Compare::All => server.publication.as_deref() != Some(POLLED),
         };
         Checkpoint { visible: stored.visible.filter(|_| keeps_snapshot), ..stored }
     }

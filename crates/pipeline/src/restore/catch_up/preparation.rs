@@ -26,6 +26,7 @@ use crate::diagnosis::catch_up::{DatabaseHistory, RecoveryPlan, StoredCheckpoint
 use crate::diagnosis::{BrokerComparison, Cause, StoredGap, gap};
 use crate::error::CATCH_UP;
 use crate::journal::Recorder;
+use crate::poll::POLLED;
 use crate::{
     BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, KnownRows, Replace, StoredEvent, StreamMark,
     Visible,
@@ -86,7 +87,7 @@ impl Recovery {
             return Ok(None);
         }
         // The slot would have to be replaced, which this policy does not permit.
-        if catch_up.kept.is_none() && options.policy == Policy::Publication {
+        if options.policy == Policy::Publication && !initial.continues(&catch_up) {
             return Err(gap::publication_changed(initial.stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
         }
         initial.reused_ids(&catch_up).check(backend, known.as_ref()).await?;
@@ -150,6 +151,19 @@ impl InitialState {
     /// Returns whether the database was moved to another cluster, together with its checkpoint.
     fn has_moved(&self) -> bool {
         self.stored.as_ref().is_some_and(|stored| self.options.is_move(stored, self.server_state.server.history))
+    }
+
+    /// Returns whether the relay has lost no position: it keeps its slot, or it polls, and only its tables have changed.
+    fn continues(&self, catch_up: &TableCatchUp) -> bool {
+        let server = &self.server_state.server;
+        let has_only_other_tables = |stored: &Checkpoint| {
+            let cause = stored.gap.as_ref().map(StoredGap::cause);
+            [&stored.publication, &server.publication].iter().all(|source| source.as_deref() == Some(POLLED))
+                && stored.confirmed.history == server.history
+                && catch_up.history != DatabaseHistory::Lost
+                && matches!(cause, Some(Cause::PublicationChanged | Cause::UnfinishedCatchUp { keeps_slot: true, .. }))
+        };
+        catch_up.kept.is_some() || self.stored.as_ref().is_some_and(has_only_other_tables)
     }
 
     fn plan(&self, backend: &impl RecoveryBackend) -> Result<RecoveryPlan, Fault> {
@@ -356,7 +370,10 @@ impl InitialState {
             stream: if is_accepted { stream.clone() } else { still_valid.stream.clone() },
             low_watermark: None,
             visible: known.cloned(),
-            gap: Some(StoredGap::unfinished_catch_up(kept.is_some(), catch_up.history == DatabaseHistory::Lost)),
+            gap: Some(StoredGap::unfinished_catch_up(
+                self.continues(catch_up),
+                catch_up.history == DatabaseHistory::Lost,
+            )),
             ..still_valid
         };
         backend.store().save(&pending, Replace::Anything).await?;

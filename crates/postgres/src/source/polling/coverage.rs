@@ -6,12 +6,13 @@
 //!
 //! The checkpoint therefore lists the tables that it *covers*. When a relay claims the checkpoint (takes its lease), it
 //! compares that list with its configuration. An uncovered table with rows is recorded as a *gap*: events may be
-//! missing.
+//! missing. If the table is pending, or if a dropped one leaves a round incomplete, the gap has the code of a changed
+//! publication, which the relay closes by itself.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_pipeline::Checkpoint;
-use waljet_pipeline::error::POLL_START;
+use waljet_pipeline::error::{POLL_START, PUBLICATION_CHANGED};
 use waljet_pipeline::poll::{LeaseStore, POLLED, Tables};
 
 use super::database::PolledDatabase;
@@ -28,17 +29,20 @@ const POLLED_TABLES: &str = "tables";
 
 impl PolledDatabase {
     /// Returns whether polling can continue from the snapshot of the claimed checkpoint: for every configured table,
-    /// the rows that are visible in that snapshot must be exactly those that were published.
+    /// the rows that are visible in that snapshot must be exactly those that were published. A catch-up does not apply
+    /// the snapshot to new tables, so these do not count.
     pub fn is_covered_by<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, Result<bool, Fault>> {
         Box::pin(async move {
             let Some(visible) = &checkpoint.visible else { return Ok(false) };
+            let is_old = |table: &&PolledTable| !self.options.changes.is_new(&table.name);
+            let tables: Vec<&PolledTable> = self.options.polled_tables().iter().filter(is_old).collect();
             if checkpoint.publication.as_deref() == Some(POLLED) {
-                return Ok(self.uncovered_with_rows(POLLED_TABLES).await?.is_none());
+                return Ok(self.uncovered_with_rows(&tables, POLLED_TABLES).await?.is_none());
             }
             // The checkpoint comes from a relay with a slot. The fingerprint of its publication lists its tables.
             let published = tables_of(checkpoint.publication.as_deref().unwrap_or_default());
             let published: Vec<String> = published.iter().map(ToString::to_string).collect();
-            if self.uncovered_with_rows(&format!("'{{{}}}'", published.join(","))).await?.is_some() {
+            if self.uncovered_with_rows(&tables, &format!("'{{{}}}'", published.join(","))).await?.is_some() {
                 return Ok(false);
             }
             // Adding the xid column gives all existing rows the id of that transaction. If that happened after the
@@ -48,7 +52,7 @@ impl PolledDatabase {
                 let (oid, xid) = (table.name.oid(), quote_literal(&table.xid));
                 format!("SELECT FROM pg_attribute WHERE attrelid = {oid} AND attname = {xid} AND {since};")
             };
-            let sql: String = self.options.polled_tables().iter().map(added).collect();
+            let sql: String = tables.into_iter().map(added).collect();
             Ok(self.table_rows("look for new columns", &sql).await?.is_empty())
         })
     }
@@ -91,8 +95,18 @@ impl PolledDatabase {
             return Ok(());
         }
         let array = |oids: &[&str]| quote_literal(&format!("{{{}}}", oids.join(",")));
-        if let Some(name) = self.uncovered_with_rows(&array(&covered)).await? {
-            let gap = format!("table {name} has rows, and the last relay did not poll it [{POLL_START}]");
+        let polled = Vec::from_iter(self.options.polled_tables());
+        let gap = match self.uncovered_with_rows(&polled, &array(&covered)).await? {
+            Some(name) => {
+                let code = if self.options.changes.is_pending(name) { PUBLICATION_CHANGED } else { POLL_START };
+                Some(format!("table {name} has rows, and the last relay did not poll it [{code}]"))
+            }
+            None if self.has_rounds_of_dropped_tables().await? => Some(format!(
+                "a table was dropped before its last rows were confirmed as stored [{PUBLICATION_CHANGED}]"
+            )),
+            None => None,
+        };
+        if let Some(gap) = gap {
             return self.note_gap(checkpoint.gap.insert(gap.into())).await;
         }
         let sql = format!("UPDATE waljet.checkpoint SET tables = {}::oid[]::regclass[] WHERE {mine}", array(&listed));
@@ -100,10 +114,30 @@ impl PolledDatabase {
         self.read_layouts().await
     }
 
+    /// Returns whether an unconfirmed round has rows of a dropped table. Without them, the other events of that round
+    /// would get other positions, so only a catch-up can tell which of them are stored.
+    async fn has_rounds_of_dropped_tables(&self) -> Result<bool, Fault> {
+        let oids: Vec<String> = self.options.changes.dropped.iter().map(|(_, oid)| oid.to_string()).collect();
+        if oids.is_empty() {
+            return Ok(false);
+        }
+        let sql = format!(
+            "SELECT FROM waljet.round JOIN waljet.checkpoint USING (slot) \
+             WHERE slot = {} AND lsn > confirmed_lsn AND counts ~ '(^| )({}):' LIMIT 1",
+            self.name,
+            oids.join("|")
+        );
+        Ok(!self.lease_rows("look for rows of dropped tables", &sql).await?.is_empty())
+    }
+
     /// Returns a table that has rows and is not in `covered`, an SQL array. An empty table is safe to add, because all
     /// of its rows will be written after the recorded rounds.
-    async fn uncovered_with_rows(&self, covered: &str) -> Result<Option<&TableName>, Fault> {
-        for PolledTable { name, .. } in self.options.polled_tables() {
+    async fn uncovered_with_rows<'a>(
+        &self,
+        tables: &[&'a PolledTable],
+        covered: &str,
+    ) -> Result<Option<&'a TableName>, Fault> {
+        for PolledTable { name, .. } in tables.iter().copied() {
             let sql = format!(
                 "SELECT FROM waljet.checkpoint \
                  WHERE slot = {} AND ({} = ANY ({covered}::oid[])) IS NOT TRUE AND EXISTS (SELECT FROM {})",

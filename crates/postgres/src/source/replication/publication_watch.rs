@@ -73,8 +73,8 @@ pub(crate) struct CatalogSample {
     pub(crate) fingerprint: String,
     /// Whether the fingerprint may be changed by a transaction that is committed but not visible yet.
     pub(crate) is_uncertain: bool,
-    /// Whether the publication exists.
-    pub(crate) exists: bool,
+    /// Whether an incomplete publication would skip rows silently: it exists, and more is wrong than a dropped table.
+    pub(crate) is_silent: bool,
     /// Whether the publication sends the rows of all tables.
     pub(crate) is_complete: bool,
 }
@@ -104,8 +104,8 @@ pub(crate) struct PublicationVerifier {
     last: Option<String>,
     /// Whether the publication did not send all tables at the last certain sample.
     broken: bool,
-    /// Whether the publication existed at the last sample.
-    exists: bool,
+    /// See [`CatalogSample::is_silent`].
+    is_silent: bool,
     verified_lsn: Lsn,
     /// Whether all samples of this process have been uncertain so far.
     is_uncertain: bool,
@@ -125,7 +125,7 @@ impl PublicationVerifier {
     /// A missing publication is excluded: the server reports that itself. Also, while it is missing, the relay must not
     /// write to any table, not even a checkpoint, because the server could not decode the write.
     pub(crate) fn skips_without_trace(&self) -> bool {
-        self.broken && self.exists
+        self.broken && self.is_silent
     }
 
     /// Compares a sample with the previous one, and advances the verified LSN if they match.
@@ -134,7 +134,7 @@ impl PublicationVerifier {
             self.is_uncertain |= self.last.is_none();
             return SampleComparison::Waiting;
         }
-        self.exists = sample.exists;
+        self.is_silent = sample.is_silent;
         if !sample.is_complete {
             let first = !std::mem::replace(&mut self.broken, true);
             return if first { SampleComparison::Broken } else { SampleComparison::StillBroken };
@@ -380,9 +380,9 @@ impl CatalogSample {
         let fault = published.fault(options);
         let is_complete = fault.is_none();
         state.send_modify(|state| state.publication = PublicationState::of(fault.or(child_fault)));
-        let (fingerprint, is_uncertain, exists) =
-            (published.fingerprint(), published.is_uncertain(), published.exists());
-        Ok((Self { wal_end, fingerprint, is_uncertain, exists, is_complete }, published))
+        let (fingerprint, is_uncertain) = (published.fingerprint(), published.is_uncertain());
+        let is_silent = published.exists() && !published.lacks_only_tables(options);
+        Ok((Self { wal_end, fingerprint, is_uncertain, is_silent, is_complete }, published))
     }
 }
 
@@ -444,7 +444,7 @@ mod tests {
             wal_end: Lsn(wal_end),
             fingerprint: fingerprint.into(),
             is_uncertain: false,
-            exists: true,
+            is_silent: true,
             is_complete: true,
         }
     }

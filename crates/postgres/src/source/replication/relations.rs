@@ -18,7 +18,7 @@ pub(crate) use self::columns::Attribute;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, if_present, text};
 use crate::error;
-use crate::options::SourceOptions;
+use crate::options::{SourceOptions, SourceTable};
 use crate::source::replication::final_rows::RowKey;
 use crate::sql::quote_literal;
 
@@ -39,6 +39,8 @@ struct OutboxRelation {
     id: String,
     /// `None` if the table does not exist.
     oid: Option<Oid>,
+    /// Whether only the WAL still has the table. A later table with its name is another one.
+    is_dropped: bool,
     /// The partitions of the table. Rows may be sent under their names.
     partitions: Vec<Oid>,
     /// How the publication reports a row that an `UPDATE` moves to another partition.
@@ -47,18 +49,16 @@ struct OutboxRelation {
     attributes: Vec<Attribute>,
 }
 
+impl OutboxRelation {
+    fn named(table: &SourceTable) -> Self {
+        Self { name: table.name.to_string(), id: table.columns.first().cloned().unwrap_or_default(), ..Self::default() }
+    }
+}
+
 impl Relations {
     /// Reads the catalog, without locks.
     pub(crate) async fn read(control: &ControlConnection, options: &SourceOptions) -> Result<Self, Fault> {
-        let mut tables: Vec<OutboxRelation> = options
-            .tables
-            .iter()
-            .map(|table| OutboxRelation {
-                name: table.name.to_string(),
-                id: table.columns.first().cloned().unwrap_or_default(),
-                ..OutboxRelation::default()
-            })
-            .collect();
+        let mut tables: Vec<OutboxRelation> = options.tables.iter().map(OutboxRelation::named).collect();
         if tables.is_empty() {
             return Ok(Self::default());
         }
@@ -107,6 +107,11 @@ impl Relations {
                 generated: flag(&row, "generated"),
             }));
         }
+        tables.extend(options.changes.dropped.iter().map(|(table, oid)| OutboxRelation {
+            oid: Some(*oid),
+            is_dropped: true,
+            ..OutboxRelation::named(table)
+        }));
         Ok(Self { at, tables })
     }
 
@@ -187,7 +192,7 @@ impl Relations {
             return Err(renamed(&table.name, &name));
         }
         let partition = || self.tables.iter().find(|table| table.partitions.contains(&relation.oid));
-        let named = || self.tables.iter().find(|table| table.name == name);
+        let named = || self.tables.iter().find(|table| table.name == name && !table.is_dropped);
         let outbox_table = by_oid.or_else(partition).or_else(named);
         let mut layout = TableLayout {
             table: relation.oid,

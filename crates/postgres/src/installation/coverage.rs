@@ -1,0 +1,397 @@
+//! Records which outbox tables a relay *covers*, and compares them with the configured ones.
+//!
+//! The snapshot in a checkpoint applies to the whole database, so it also moves past the rows of tables that the relay
+//! does not read. The checkpoint therefore lists the OIDs of the tables that it covers. `waljet.covered_table` adds
+//! their names, by which a table that was dropped, or replaced under its name, differs from a new one. It also holds the
+//! permission to publish the rows of a new table.
+//!
+//! | The configured table | Result |
+//! | --- | --- |
+//! | is listed, under any name | covered |
+//! | has the name of a listed one | covered: a migration has replaced it, or the database was restored from a dump |
+//! | is missing, and so is its recorded OID | [`Unread::Dropped`] |
+//! | is missing otherwise | a fault of the source, since it may have been renamed |
+//! | is new, and has no rows or a recorded decision | [`Pending`] |
+//! | is new otherwise | [`Unread`] |
+//!
+//! A format 15 checkpoint has no records. A listed table then has the name that is configured at its position.
+
+use std::collections::{HashMap, HashSet};
+
+use serde::Deserialize;
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
+use waljet_pgoutput::Oid;
+use waljet_pipeline::error::EXISTING_ROWS;
+use waljet_pipeline::poll::POLLED;
+
+use super::earlier_rows::Recording;
+use super::existing_rows::IS_READABLE;
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::row::{flag, parsed, text};
+use crate::error::{self, POLL_XID, PRIVILEGE, PUBLICATION_TABLE, TABLE_MISSING, hint_own_tables};
+use crate::options::{Pending, SourceOptions, SourceTable, TableChanges, TableName, Unread};
+use crate::setup::polling::objects::is_prepared;
+use crate::setup::publication::{Published, tables_of};
+use crate::sql::{array_literal, quote_literal};
+
+/// The table of the records, in schema `waljet`.
+pub(crate) const TABLE: &str = "covered_table";
+
+const CONTEXT: &str = "compare the outbox tables with those of the checkpoint";
+
+/// A row of `waljet.covered_table`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+struct Record {
+    name: String,
+    oid: u32,
+    /// [`COVERED`], [`WAITING`], or the name of a [`Pending`].
+    state: String,
+    /// Whether the checkpoint has yet to reach `not_before`.
+    is_early: bool,
+}
+
+const COVERED: &str = "covered";
+/// A new table that may not be read yet. Its record only serves to notice that it is dropped, and replaces no other.
+const WAITING: &str = "waiting";
+const PENDING: [(&str, Pending); 3] =
+    [("empty", Pending::Empty), ("added", Pending::Added), ("returned", Pending::Returned)];
+
+impl Record {
+    fn new(table: &TableName, oid: u32, state: &str) -> Self {
+        Self { name: table.quoted(), oid, state: state.to_owned(), is_early: false }
+    }
+
+    fn pending(&self) -> Option<Pending> {
+        PENDING.iter().find(|(name, _)| *name == self.state).map(|(_, pending)| *pending)
+    }
+}
+
+/// What schema `waljet` has about the tables of a relay.
+#[derive(Debug, Deserialize)]
+struct Stored {
+    /// The fingerprint of the publication, or [`POLLED`].
+    publication: String,
+    /// The OIDs of the polled tables.
+    polled: Option<Vec<u32>>,
+    records: Vec<Record>,
+}
+
+impl Stored {
+    /// Returns `None` before the relay has a checkpoint that lists tables.
+    async fn read(control: &ControlConnection, slot: &str) -> Result<Option<Self>, Fault> {
+        let sql = format!(
+            "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = {0} AND attname = 'tables') AS may_poll \
+             WHERE {0} IS NOT NULL AND {1} IS NOT NULL",
+            TableName::new("waljet", "checkpoint").oid(),
+            TableName::new("waljet", TABLE).oid()
+        );
+        let Some(schema) = control.rows(CONTEXT, &sql).await?.pop() else { return Ok(None) };
+        let sql = format!(
+            "SELECT json_build_object('publication', publication, 'polled', array_remove({}::oid[], NULL)::bigint[], 'records', ARRAY( \
+               SELECT json_build_object('name', outbox_name, 'oid', outbox::bigint, 'state', state, \
+                 'is_early', (not_before > confirmed_lsn) IS TRUE) FROM waljet.{TABLE} WHERE slot = c.slot)) \
+             FROM waljet.checkpoint c WHERE slot = {} AND publication IS NOT NULL",
+            if flag(&schema, "may_poll") { "tables" } else { "NULL" },
+            quote_literal(slot)
+        );
+        let Some(json) = as_owner(control, &sql).await? else { return Ok(None) };
+        let stored: Self = serde_json::from_str(&json).map_err(error::protocol)?;
+        Ok((!stored.listed().is_empty()).then_some(stored))
+    }
+
+    /// Returns the OIDs of the covered tables, in the order of the last configuration.
+    fn listed(&self) -> Vec<u32> {
+        if self.publication == POLLED {
+            // A zero separates the tables from those that they have replaced.
+            return self.polled.iter().flatten().copied().filter(|oid| *oid != 0).collect();
+        }
+        tables_of(&self.publication).iter().map(|oid| oid.0).collect()
+    }
+}
+
+/// A configured table in the catalog.
+#[derive(Clone, Copy)]
+struct Found {
+    oid: u32,
+    is_readable: bool,
+}
+
+/// The result of comparing the configured tables with the covered ones.
+#[derive(Debug, Default)]
+pub struct Coverage {
+    /// The tables that are not simply covered.
+    pub changes: TableChanges,
+    /// The records that are missing or outdated.
+    outdated: Vec<Record>,
+    /// The names of the records that describe no table any more.
+    obsolete: Vec<String>,
+    /// The fingerprint in the checkpoint, and the same without the dropped tables.
+    fingerprints: Option<(String, String)>,
+}
+
+impl Coverage {
+    /// Compares the tables, and changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// The role may not read the records, or any fault of the connection.
+    pub async fn read(source: &SourceOptions) -> Result<Self, Fault> {
+        let control = source.connect.acquire().await?;
+        let coverage = match Stored::read(&control, &source.slot).await? {
+            Some(stored) => Box::pin(Self::compare(&control, source, &stored)).await?,
+            None => Self::default(),
+        };
+        control.keep_open();
+        Ok(coverage)
+    }
+
+    async fn compare(control: &ControlConnection, source: &SourceOptions, stored: &Stored) -> Result<Self, Fault> {
+        let (found, listed) = (find(control, source).await?, stored.listed());
+        let configured: HashSet<u32> = found.iter().flatten().map(|found| found.oid).collect();
+        let mut others: Vec<u32> = stored.records.iter().map(|record| record.oid).chain(listed.clone()).collect();
+        others.retain(|oid| !configured.contains(oid));
+        let gone = gone(control, &others).await?;
+        let mut by_name: HashMap<&str, &Record> = stored.records.iter().map(|record| (&*record.name, record)).collect();
+        let (mut coverage, mut new) = (Self::default(), Vec::new());
+        for (index, (table, found)) in source.tables.iter().zip(found).enumerate() {
+            let named = by_name.remove(&*table.name.quoted());
+            let at_position = listed.get(index).filter(|oid| stored.records.is_empty() && !configured.contains(*oid));
+            let record = named.cloned().or_else(|| Some(Record::new(&table.name, *at_position?, COVERED)));
+            let is_listed = |record: &Record| record.state == COVERED && listed.contains(&record.oid);
+            let dropped = record.as_ref().filter(|record| gone.contains(&record.oid));
+            let wanted = match found {
+                Some(Found { oid, .. }) if listed.contains(&oid) => Some(Record::new(&table.name, oid, COVERED)),
+                Some(_) if record.as_ref().is_some_and(is_listed) => record,
+                _ => {
+                    // The slot has passed over the rows of a table that was never covered.
+                    let covered = dropped.filter(|record| record.state == COVERED);
+                    coverage.changes.dropped.extend(covered.map(|record| (table.clone(), Oid(record.oid))));
+                    match found {
+                        Some(found) => new.push((table, found)),
+                        None if dropped.is_some() => {
+                            coverage.changes.unread.push((table.name.clone(), Unread::Dropped));
+                        }
+                        None => {}
+                    }
+                    record
+                }
+            };
+            coverage.outdated.extend(wanted.filter(|wanted| Some(wanted) != named));
+        }
+        Box::pin(coverage.add_new(control, source, &new, &stored.records)).await?;
+        let is_obsolete = |record: &&Record| {
+            gone.contains(&record.oid) || listed.contains(&record.oid) && configured.contains(&record.oid)
+        };
+        coverage.obsolete = by_name.into_values().filter(is_obsolete).map(|record| record.name.clone()).collect();
+        let dropped: Vec<Oid> = coverage.changes.dropped.iter().map(|(_, oid)| *oid).collect();
+        coverage.fingerprints =
+            without_tables(&stored.publication, &dropped).map(|rest| (stored.publication.clone(), rest));
+        Ok(coverage)
+    }
+
+    /// Finds out which of the tables that are not covered may be read.
+    async fn add_new(
+        &mut self,
+        control: &ControlConnection,
+        source: &SourceOptions,
+        new: &[(&SourceTable, Found)],
+        records: &[Record],
+    ) -> Result<(), Fault> {
+        if new.is_empty() {
+            return Ok(());
+        }
+        let tables = new.iter().map(|(table, _)| (*table).clone()).collect();
+        let only_new = SourceOptions::new(source.connect.clone(), &source.slot, &source.publication, tables);
+        let published = Published::read(control, &only_new).await?;
+        for ((SourceTable { name, .. }, found), state) in new.iter().zip(&published.all) {
+            let polled = source.polled_tables().iter().find(|table| table.name == *name);
+            let decision = records.iter().find(|record| record.oid == found.oid && record.pending().is_some());
+            let any_row = format!("SELECT FROM {} LIMIT 1", name.quoted());
+            let unread = match (polled, decision) {
+                (None, _) if state.fault(&source.publication, name).is_some() => Some(Unread::Unpublished),
+                (Some(table), _) if state.table_fault(name).is_some() || !is_prepared(control, table).await? => {
+                    Some(Unread::Unprepared)
+                }
+                _ if !found.is_readable => Some(Unread::Unreadable),
+                (None, Some(decision)) if decision.is_early => Some(Unread::Scheduled),
+                (_, Some(_)) => None,
+                (_, None) if !control.rows(CONTEXT, &any_row).await?.is_empty() => Some(Unread::Undecided),
+                (_, None) => {
+                    self.outdated.retain(|record| record.name != name.quoted());
+                    self.outdated.push(Record::new(name, found.oid, PENDING[0].0));
+                    None
+                }
+            };
+            let quoted = name.quoted();
+            if unread.is_some() && records.iter().all(|record| record.name != quoted) {
+                self.outdated.push(Record::new(name, found.oid, WAITING));
+            }
+            let pending = decision.and_then(Record::pending).unwrap_or(Pending::Empty);
+            match unread {
+                Some(unread) => self.changes.unread.push((name.clone(), unread)),
+                None => self.changes.pending.push((name.clone(), pending)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings the records up to date, and takes the dropped tables out of the checkpoint's fingerprint. The publication
+    /// still sends the other tables, so their rows need no catch-up.
+    ///
+    /// # Errors
+    ///
+    /// The role may not write the records, or any fault of the connection.
+    pub async fn store(&self, source: &SourceOptions) -> Result<(), Fault> {
+        let (slot, mut statements) = (quote_literal(&source.slot), Vec::new());
+        if !self.outdated.is_empty() {
+            let oids: Vec<String> = self.outdated.iter().map(|record| record.oid.to_string()).collect();
+            statements.push(upsert(&format!(
+                "SELECT {slot}, *, NULL::pg_lsn FROM unnest({}::text[], {}::oid[], {}::text[])",
+                array_literal(self.outdated.iter().map(|record| Some(&*record.name))),
+                array_literal(oids.iter().map(|oid| Some(&**oid))),
+                array_literal(self.outdated.iter().map(|record| Some(&*record.state)))
+            )));
+        }
+        if !self.obsolete.is_empty() {
+            let names = array_literal(self.obsolete.iter().map(|name| Some(&**name)));
+            statements.push(format!(
+                "DELETE FROM waljet.{TABLE} WHERE slot = {slot} AND outbox_name = ANY ({names}) RETURNING NULL"
+            ));
+        }
+        if let Some((before, after)) = &self.fingerprints {
+            let [before, after] = [before, after].map(|fingerprint| quote_literal(fingerprint));
+            statements.push(format!(
+                "UPDATE waljet.checkpoint SET publication = {after} WHERE slot = {slot} AND publication = {before} \
+                 RETURNING NULL"
+            ));
+        }
+        for statement in statements {
+            let control = source.connect.acquire().await?;
+            as_owner(&control, &statement).await?;
+            control.keep_open();
+        }
+        Ok(())
+    }
+}
+
+/// Lets the relay publish the rows of a new table, apart from those that `recording` excludes. The slot would send
+/// excluded rows that it has not passed yet, so the table is read only after that.
+///
+/// # Errors
+///
+/// The role may not write the records, or any fault of the connection.
+pub async fn permit(recording: &Recording, table: &TableName, has_excluded_rows: bool) -> Result<(), Fault> {
+    let (slot, oid) = (&recording.slot, table.oid());
+    let row = format!(
+        "SELECT {slot}, {}, {oid}, CASE WHEN EXISTS (SELECT FROM waljet.{TABLE} \
+           WHERE slot = {slot} AND outbox = {oid} AND state IN ('{COVERED}', 'returned')) THEN 'returned' ELSE 'added' END, {}",
+        quote_literal(&table.quoted()),
+        if has_excluded_rows { "pg_current_wal_lsn()" } else { "NULL::pg_lsn" }
+    );
+    as_owner(&recording.control, &upsert(&row)).await.map(drop)
+}
+
+/// Returns why a table is left out, and what to do about it.
+#[must_use]
+pub fn explain(source: &SourceOptions, table: &TableName, unread: Unread) -> Fault {
+    let (code, why, advice) = match unread {
+        Unread::Dropped => {
+            return Fault::new(TABLE_MISSING, format!("table {table} was dropped, and the relay continues without it"))
+                .hint("remove it from the configuration");
+        }
+        Unread::Unpublished => {
+            (PUBLICATION_TABLE, format!("publication {:?} does not send its rows", source.publication), command("init"))
+        }
+        Unread::Unprepared => (POLL_XID, "it is not set up for polling".to_owned(), command("init")),
+        Unread::Unreadable => {
+            let role = source.connect.user();
+            let what = format!("the events of table {table} wait, and role {role:?} may not read it");
+            return table.hint_select(Fault::new(PRIVILEGE, what), role);
+        }
+        Unread::Undecided => (
+            EXISTING_ROWS,
+            "it has rows from before it was configured, and waljet cannot tell whether they have been published"
+                .to_owned(),
+            hint!(
+                "to publish all of them: {}; to publish those that your previous relay has not sent: {}; to publish none: {}",
+                command("init --backfill"),
+                command("init --backfill --where CONDITION"),
+                command("init --skip-existing")
+            ),
+        ),
+        Unread::Scheduled => (
+            EXISTING_ROWS,
+            "the relay has yet to pass its excluded rows in the WAL".to_owned(),
+            "a running relay then adds the table by itself".into(),
+        ),
+    };
+    Fault::new(code, format!("the events of table {table} wait: {why}")).hint(advice)
+}
+
+/// Looks up each configured table.
+async fn find(control: &ControlConnection, source: &SourceOptions) -> Result<Vec<Option<Found>>, Fault> {
+    let sql = format!(
+        "SELECT listed.oid, (SELECT {IS_READABLE} FROM pg_class c WHERE c.oid = listed.oid) AS is_readable \
+         FROM {} listed ORDER BY place",
+        source.listed()
+    );
+    let rows = control.rows(CONTEXT, &sql).await?;
+    let found = |row| Some(Found { oid: text(row, "oid").parse().ok()?, is_readable: flag(row, "is_readable") });
+    Ok(rows.iter().map(found).collect())
+}
+
+/// Returns the OIDs that belong to no table.
+async fn gone(control: &ControlConnection, oids: &[u32]) -> Result<HashSet<u32>, Fault> {
+    let oids: Vec<String> = oids.iter().map(ToString::to_string).collect();
+    if oids.is_empty() {
+        return Ok(HashSet::new());
+    }
+    let sql = format!(
+        "SELECT known FROM unnest('{{{}}}'::oid[]) known \
+         WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = known AND relkind IN ('r', 'p'))",
+        oids.join(",")
+    );
+    control.rows(CONTEXT, &sql).await?.iter().map(|row| parsed(row, "known")).collect()
+}
+
+/// Returns a fingerprint without the entries of some tables, or `None` if that would remove none or all of them.
+fn without_tables(fingerprint: &str, tables: &[Oid]) -> Option<String> {
+    // The checkpoint writer appends a mark if the server may have skipped rows.
+    let (entries, mark) = fingerprint.split_at(fingerprint.trim_end_matches('?').len());
+    let is_kept = |entry: &&str| !tables_of(entry).iter().any(|oid| tables.contains(oid));
+    let rest = entries.split(' ').filter(is_kept).collect::<Vec<_>>().join(" ");
+    (!rest.is_empty() && rest != entries).then(|| rest + mark)
+}
+
+fn upsert(rows: &str) -> String {
+    format!(
+        "INSERT INTO waljet.{TABLE} (slot, outbox_name, outbox, state, not_before) {rows} ON CONFLICT (slot, outbox_name) \
+         DO UPDATE SET outbox = EXCLUDED.outbox, state = EXCLUDED.state, not_before = EXCLUDED.not_before \
+         WHERE EXCLUDED.state <> '{WAITING}' RETURNING NULL"
+    )
+}
+
+/// Runs a statement as the owner of the records, and returns its first value.
+async fn as_owner(control: &ControlConnection, statement: &str) -> Result<Option<String>, Fault> {
+    let privileges = if statement.starts_with("SELECT") { "SELECT" } else { "SELECT, INSERT, UPDATE, DELETE" };
+    control.value_as_owner(CONTEXT, &["checkpoint", TABLE], statement).await.map_err(|fault| {
+        if fault.code != PRIVILEGE {
+            return fault;
+        }
+        hint_own_tables(fault, privileges, "waljet.checkpoint, waljet.covered_table", &control.role)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fingerprint_loses_only_the_dropped_tables_and_keeps_its_mark() {
+        let without = |fingerprint, oid| without_tables(fingerprint, &[Oid(oid)]);
+        assert_eq!(without("1:-7 12:8 2:1", 1).as_deref(), Some("12:8 2:1"));
+        assert_eq!(without("1:-7 2:1?", 2).as_deref(), Some("1:-7?"));
+        assert_eq!([without("1:-7 2:1", 3), without("1:-7", 1), without(POLLED, 1)], [None, None, None]);
+    }
+}

@@ -1,0 +1,86 @@
+//! Decides which of the configured outbox tables a relay or a command reads, so that a table that was dropped, or that
+//! waits for its setup, holds up no other. `waljet_postgres::installation::coverage` has the rules.
+//!
+//! All other code gets options that are [narrowed] to these tables.
+
+use std::collections::HashSet;
+
+use waljet_fault::Fault;
+use waljet_postgres::installation::coverage::{Coverage, explain};
+use waljet_postgres::{TableChanges, TableName, Unread};
+
+use crate::{Call, CheckpointStore, RelayOptions};
+
+/// Returns whether tables can come and go. A relay with only one table has nothing to continue with.
+pub fn applies(config: &RelayOptions) -> bool {
+    config.checkpoint.store == CheckpointStore::Postgres && config.outbox.configured().count() > 1
+}
+
+/// Finds the tables that were added or dropped, and changes nothing.
+pub fn read(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
+    Box::pin(async move {
+        Ok(if applies(config) { Coverage::read(&config.source).await?.changes } else { TableChanges::default() })
+    })
+}
+
+/// Like [`read`], and records the result. `config` must have all configured tables.
+pub fn update(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
+    Box::pin(async move {
+        let coverage = Coverage::read(&config.source).await?;
+        coverage.store(&config.source).await?;
+        Ok(coverage.changes)
+    })
+}
+
+/// Returns the options with only the tables that can be read now.
+pub fn narrow(config: &RelayOptions) -> Call<'_, Result<RelayOptions, Fault>> {
+    Box::pin(async move { Ok(narrowed(config, read(config).await?)) })
+}
+
+/// Returns the options without the unread tables. If no table would be left, all stay, and the source reports them.
+pub fn narrowed(config: &RelayOptions, changes: TableChanges) -> RelayOptions {
+    let (mut config, TableChanges { unread, pending, dropped }) = (config.clone(), changes);
+    config.source.changes.pending = pending;
+    if unread.len() == config.source.tables.len() {
+        return config;
+    }
+    let names: HashSet<&TableName> = unread.iter().map(|(name, _)| name).collect();
+    let is_unread: Vec<bool> = config.source.tables.iter().map(|table| names.contains(&table.name)).collect();
+    let removed = remove(&mut config.outbox.tables, &is_unread);
+    if is_unread[0] && !config.outbox.is_first_unread {
+        config.outbox.is_first_unread = true;
+        config.outbox.unread.splice(0..0, removed);
+    } else {
+        config.outbox.unread.extend(removed);
+    }
+    remove(&mut config.source.tables, &is_unread);
+    remove(&mut config.assumed, &is_unread);
+    if let Some(polled) = &mut config.source.polled {
+        remove(polled, &is_unread);
+    }
+    config.source.changes.unread.extend(unread);
+    config.source.changes.dropped.extend(dropped);
+    config
+}
+
+/// Returns the options without the tables that are unread for one of these reasons.
+pub fn without(config: &RelayOptions, changes: &TableChanges, reasons: &[Unread]) -> RelayOptions {
+    let mut changes = changes.clone();
+    changes.unread.retain(|(_, reason)| reasons.contains(reason));
+    narrowed(config, changes)
+}
+
+/// Returns why each unread table is left out.
+pub fn faults<'a>(config: &'a RelayOptions, changes: &'a TableChanges) -> impl Iterator<Item = (Unread, Fault)> + 'a {
+    changes.unread.iter().map(|(name, unread)| (*unread, explain(&config.source, name, *unread)))
+}
+
+/// Returns the fault of the first table whose events wait.
+pub fn first_waiting(config: &RelayOptions, changes: &TableChanges) -> Option<Fault> {
+    faults(config, changes).find(|(unread, _)| *unread != Unread::Dropped).map(|(_, fault)| fault)
+}
+
+fn remove<T>(all: &mut Vec<T>, is_removed: &[bool]) -> Vec<T> {
+    let mut is_removed = is_removed.iter();
+    all.extract_if(.., |_| is_removed.next() == Some(&true)).collect()
+}

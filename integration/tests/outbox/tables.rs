@@ -1,0 +1,324 @@
+//! Outbox tables that are added or dropped while the relay publishes others, and very many tables.
+
+use anyhow::{Context, Result, ensure};
+use waljet_integration::{LIMIT, broker, fails, good, newest, repair, run_cli, slot_free, sql_on, until_true};
+use waljet_testbed::{Rig, wait_for};
+
+use super::events;
+
+/// Sets up a relay for `public.outbox` and the outboxes of these tenants.
+async fn with_tenants(source: &str, tenants: &[&str]) -> Result<Rig> {
+    let mut rig = newest().await?;
+    rig.set("postgres.source", source)?;
+    // The broker must not hide duplicates.
+    rig.set("nats.duplicate_window", "100ms")?;
+    configure(&mut rig, tenants)?;
+    rig.up().await?;
+    Ok(rig)
+}
+
+fn configure(rig: &mut Rig, tenants: &[impl AsRef<str>]) -> Result<()> {
+    let tables: Vec<_> = tenants.iter().map(|name| format!("{{ table = '{}.outbox' }}", name.as_ref())).collect();
+    rig.set_raw("outbox.tables", &format!("[{}]", tables.join(", ")))
+}
+
+async fn create(rig: &Rig, tenant: &str) -> Result<()> {
+    sql_on(rig, &format!("CREATE SCHEMA {tenant}; CREATE TABLE {tenant}.outbox (LIKE outbox INCLUDING ALL)")).await
+}
+
+async fn publish(rig: &Rig, tenant: &str) -> Result<()> {
+    if rig.polls() { Ok(()) } else { sql_on(rig, &format!("ALTER PUBLICATION waljet ADD TABLE {tenant}.outbox")).await }
+}
+
+/// Commits an event for each number, all of the tenant's one aggregate.
+async fn write(rig: &Rig, tenant: &str, numbers: &[u32]) -> Result<()> {
+    for number in numbers {
+        let columns = "aggregate_type, aggregate_id, event_type, payload";
+        sql_on(rig, &format!("INSERT INTO {tenant}.outbox ({columns}) VALUES ('{tenant}', '1', 'e', '{number}')"))
+            .await?;
+    }
+    Ok(())
+}
+
+/// Waits until the stream has exactly these events of each tenant, in this order.
+async fn has(rig: &Rig, expected: &[(&str, &[u32])]) -> Result<()> {
+    let all = events(rig, expected.iter().map(|(_, numbers)| numbers.len()).sum()).await?;
+    for (tenant, numbers) in expected {
+        let own = all.iter().filter(|message| message.subject.as_str() == format!("outbox.{tenant}.e"));
+        let own: Vec<u32> = own.map(|message| String::from_utf8_lossy(&message.payload).parse().unwrap()).collect();
+        assert_eq!(own, *numbers, "{tenant}");
+    }
+    Ok(())
+}
+
+async fn succeeds(rig: &Rig, args: &[&str]) -> Result<String> {
+    let output = run_cli(rig, args).await?;
+    ensure!(output.code == 0, "{args:?} exits with {}: {}{}", output.code, output.out, output.err);
+    Ok(output.out)
+}
+
+/// Waits until `waljet status` has this exit code and prints this text.
+async fn status_says(rig: &Rig, code: i32, text: &str) -> Result<()> {
+    let says = wait_for("the status", LIMIT, async || {
+        let status = run_cli(rig, &["status"]).await?;
+        ensure!(status.code == code && status.out.contains(text), "{}: {}{}", status.code, status.out, status.err);
+        Ok::<_, anyhow::Error>(true)
+    });
+    says.await.with_context(|| rig.log())
+}
+
+async fn restart(rig: &mut Rig) -> Result<()> {
+    rig.relay()?.terminate(LIMIT)?;
+    rig.start_relay()?;
+    rig.ready().await
+}
+
+/// Waits until the checkpoint's snapshot has passed all rows of a tenant.
+async fn until_passed(rig: &Rig, tenant: &str) -> Result<()> {
+    let shown = "bool_and(pg_visible_in_snapshot(o.xid, snapshot::pg_snapshot))";
+    until_true(rig, &format!("SELECT {shown} FROM {tenant}.outbox o, waljet.checkpoint")).await
+}
+
+async fn a_dropped_table_stops_no_other(source: &str) -> Result<()> {
+    let mut rig = with_tenants(source, &["a", "b", "c"]).await?;
+    for tenant in ["a", "b", "c"] {
+        write(&rig, tenant, &[1]).await?;
+    }
+    has(&rig, &[("a", &[1]), ("b", &[1]), ("c", &[1])]).await?;
+    sql_on(&rig, "DROP SCHEMA a CASCADE").await?;
+    write(&rig, "c", &[2, 3]).await?;
+    has(&rig, &[("a", &[1]), ("b", &[1]), ("c", &[1, 2, 3])]).await?;
+    status_says(&rig, 0, "table a.outbox was dropped").await?;
+
+    // While no relay runs. Only the WAL still has the table's last event.
+    rig.relay()?.kill()?;
+    write(&rig, "b", &[2]).await?;
+    sql_on(&rig, "ALTER TABLE b.outbox RENAME TO leaving; DROP SCHEMA b CASCADE").await?;
+    write(&rig, "c", &[4]).await?;
+    succeeds(&rig, &["init"]).await?;
+    until_true(&rig, "to_regnamespace('a') IS NULL AND to_regnamespace('b') IS NULL").await?;
+    rig.start_relay()?;
+    let of_b: &[u32] = if rig.polls() { &[1] } else { &[1, 2] };
+    has(&rig, &[("a", &[1]), ("b", of_b), ("c", &[1, 2, 3, 4])]).await?;
+    ensure!(rig.polls() || !rig.log().contains("publishing the missing events"), "{}", rig.log());
+    ensure!(good(&rig).await?.contains("table b.outbox was dropped"));
+    succeeds(&rig, &["retention"]).await?;
+    succeeds(&rig, &["replay", "--from", "table"]).await?;
+
+    // A table that comes back under its name may be a restored one.
+    create(&rig, "a").await?;
+    write(&rig, "a", &[1, 2]).await?;
+    publish(&rig, "a").await?;
+    succeeds(&rig, &["init", "--backfill", "--where", "payload = '2'"]).await?;
+    has(&rig, &[("a", &[1, 2]), ("b", of_b), ("c", &[1, 2, 3, 4])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_table_stops_no_other_with_a_slot() -> Result<()> {
+    a_dropped_table_stops_no_other("wal").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_table_stops_no_other_with_polling() -> Result<()> {
+    a_dropped_table_stops_no_other("poll").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_is_dropped_with_a_recorded_round_loses_no_event_of_another() -> Result<()> {
+    let mut rig = with_tenants("poll", &["a", "b"]).await?;
+    rig.nats.stop().await?;
+    let insert = |tenant| {
+        format!(
+            "INSERT INTO {tenant}.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('{tenant}', '1', 'e', '1');"
+        )
+    };
+    sql_on(&rig, &(insert("a") + &insert("b"))).await?;
+    until_true(&rig, "EXISTS (SELECT FROM waljet.round WHERE counts LIKE '% %')").await?;
+    rig.relay()?.kill()?;
+    sql_on(&rig, "DROP SCHEMA a CASCADE").await?;
+    rig.nats.start_again().await?;
+    rig.start_relay()?;
+    write(&rig, "b", &[2]).await?;
+    has(&rig, &[("b", &[1, 2])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_only_leaves_the_publication_or_its_name_still_stops_the_relay() -> Result<()> {
+    let rig = with_tenants("wal", &["a"]).await?;
+    sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE a.outbox").await?;
+    write(&rig, "a", &[1]).await?;
+    status_says(&rig, 3, "does not contain table a.outbox").await?;
+    publish(&rig, "a").await?;
+    has(&rig, &[("a", &[1])]).await?;
+    sql_on(&rig, "ALTER TABLE a.outbox RENAME TO other").await?;
+    status_says(&rig, 3, "was renamed to a.other").await
+}
+
+/// Adds one table after another to a relay that began with one, and gives each answer.
+async fn added_tables_wait_for_their_answer(source: &str) -> Result<()> {
+    let mut rig = with_tenants(source, &[]).await?;
+    let answers: [(&str, &[&str], &[u32]); 3] = [
+        ("a", &["init", "--backfill"], &[1, 2, 3, 4]),
+        ("b", &["init", "--backfill", "--where", "payload <> '1'"], &[2, 3, 4]),
+        ("d", &["init", "--skip-existing"], &[4]),
+    ];
+    let (mut tenants, mut added, mut own) = (Vec::new(), Vec::new(), Vec::new());
+    for (tenant, answer, published) in answers {
+        create(&rig, tenant).await?;
+        write(&rig, tenant, &[1, 2]).await?;
+        own.push(own.len() as u32);
+        write(&rig, "public", &own[own.len() - 1..]).await?;
+        until_passed(&rig, tenant).await?;
+        tenants.push(tenant);
+        configure(&mut rig, &tenants)?;
+        restart(&mut rig).await?;
+        status_says(&rig, 3, &format!("the events of table {tenant}.outbox wait")).await?;
+        if !rig.polls() {
+            fails(&rig, &["init"], 1, "publication-table").await?.fix(&rig).await?;
+        }
+        fails(&rig, &["init"], 2, "existing-rows")
+            .await?
+            .says(&[&format!("table {tenant}.outbox")])
+            .hints(&["--backfill", "--skip-existing"]);
+
+        // The other tables keep flowing, and the cleanup keeps the rows that wait.
+        write(&rig, tenant, &[3]).await?;
+        own.push(own.len() as u32);
+        write(&rig, "public", &own[own.len() - 1..]).await?;
+        has(&rig, &[&added[..], &[("public", &own[..])]].concat()).await?;
+        ensure!(!succeeds(&rig, &["retention"]).await?.contains(&format!("{tenant}.outbox")));
+
+        succeeds(&rig, answer).await?;
+        write(&rig, tenant, &[4]).await?;
+        added.push((tenant, published));
+        has(&rig, &[&added[..], &[("public", &own[..])]].concat()).await?;
+        status_says(&rig, 0, "").await?;
+    }
+    // No later catch-up publishes the excluded rows, or repeats the others.
+    rig.relay()?.terminate(LIMIT)?;
+    if !rig.polls() {
+        slot_free(&rig).await?;
+        sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
+    }
+    sql_on(&rig, "UPDATE waljet.checkpoint SET snapshot = NULL").await?;
+    repair(&rig, &[]).await?;
+    has(&rig, &[&added[..], &[("public", &own[..])]].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn added_tables_wait_for_their_answer_with_a_slot() -> Result<()> {
+    added_tables_wait_for_their_answer("wal").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn added_tables_wait_for_their_answer_with_polling() -> Result<()> {
+    added_tables_wait_for_their_answer("poll").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_is_empty_at_init_needs_no_answer_for_its_later_rows() -> Result<()> {
+    for source in ["wal", "poll"] {
+        let mut rig = with_tenants(source, &[]).await?;
+        create(&rig, "a").await?;
+        publish(&rig, "a").await?;
+        configure(&mut rig, &["a"])?;
+        succeeds(&rig, &["init"]).await?;
+        write(&rig, "a", &[1, 2]).await?;
+        write(&rig, "public", &[1]).await?;
+        until_passed(&rig, "a").await?;
+        restart(&mut rig).await?;
+        write(&rig, "a", &[3]).await?;
+        has(&rig, &[("public", &[1]), ("a", &[1, 2, 3])]).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_is_dropped_while_it_waits_stops_no_other() -> Result<()> {
+    let mut rig = with_tenants("wal", &[]).await?;
+    create(&rig, "a").await?;
+    configure(&mut rig, &["a"])?;
+    restart(&mut rig).await?;
+    sql_on(&rig, "DROP SCHEMA a CASCADE").await?;
+    restart(&mut rig).await?;
+    write(&rig, "public", &[1]).await?;
+    has(&rig, &[("public", &[1])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn excluded_rows_that_the_slot_still_has_are_not_published() -> Result<()> {
+    let mut rig = with_tenants("wal", &[]).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    create(&rig, "a").await?;
+    publish(&rig, "a").await?;
+    write(&rig, "a", &[1, 2]).await?;
+    configure(&mut rig, &["a"])?;
+    succeeds(&rig, &["init", "--backfill", "--where", "payload = '2'"]).await?;
+    write(&rig, "a", &[3]).await?;
+    rig.start_relay()?;
+    status_says(&rig, 0, "").await?;
+    has(&rig, &[("a", &[2, 3])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_returns_to_the_configuration_repeats_no_event() -> Result<()> {
+    let mut rig = with_tenants("wal", &["a", "b"]).await?;
+    write(&rig, "a", &[1]).await?;
+    has(&rig, &[("a", &[1])]).await?;
+    configure(&mut rig, &["b"])?;
+    restart(&mut rig).await?;
+    write(&rig, "a", &[2]).await?;
+    write(&rig, "b", &[1]).await?;
+    until_passed(&rig, "a").await?;
+    configure(&mut rig, &["a", "b"])?;
+    restart(&mut rig).await?;
+    status_says(&rig, 3, "the events of table a.outbox wait").await?;
+    succeeds(&rig, &["init", "--backfill"]).await?;
+    status_says(&rig, 0, "").await?;
+    has(&rig, &[("a", &[1, 2]), ("b", &[1])]).await
+}
+
+/// The other layout of the guide to writing events.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_partitions_of_tenants_come_and_go_without_a_restart() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.init().await?;
+    let table = "CREATE TABLE tenant_outbox (LIKE outbox INCLUDING ALL EXCLUDING INDEXES, PRIMARY KEY (id, tenant_id))
+        PARTITION BY LIST (tenant_id); ALTER PUBLICATION waljet SET TABLE tenant_outbox";
+    sql_on(&rig, table).await?;
+    rig.set("outbox.table", "tenant_outbox")?;
+    rig.up().await?;
+    for tenant in ["a", "b"] {
+        let sql = format!(
+            "CREATE SCHEMA {tenant}; CREATE TABLE {tenant}.outbox PARTITION OF tenant_outbox FOR VALUES IN ('{tenant}');
+            INSERT INTO tenant_outbox (tenant_id, aggregate_type, aggregate_id, event_type, payload)
+            VALUES ('{tenant}', '{tenant}', '1', 'e', '1')"
+        );
+        sql_on(&rig, &sql).await?;
+        sql_on(&rig, &format!("DROP SCHEMA {tenant} CASCADE")).await?;
+    }
+    has(&rig, &[("a", &[1]), ("b", &[1])]).await
+}
+
+/// The server allows 100 arguments of a function, and 1,664 columns of a query.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_stream_of_200_tables_is_refilled() -> Result<()> {
+    let tenants: Vec<String> = (0..200).map(|number| format!("t{number}")).collect();
+    let tenants: Vec<&str> = tenants.iter().map(String::as_str).collect();
+    for source in ["wal", "poll"] {
+        let mut rig = with_tenants(source, &tenants).await?;
+        let writers: Vec<(&str, &[u32])> = tenants.iter().step_by(5).map(|tenant| (*tenant, &[1, 2][..])).collect();
+        for number in [1, 2] {
+            for (tenant, _) in &writers {
+                write(&rig, tenant, &[number]).await?;
+            }
+        }
+        has(&rig, &writers).await?;
+        succeeds(&rig, &["status"]).await?;
+        rig.relay()?.terminate(LIMIT)?;
+        broker(&rig).await?.delete_stream("OUTBOX").await?;
+        repair(&rig, &[]).await?;
+        has(&rig, &writers).await?;
+    }
+    Ok(())
+}
