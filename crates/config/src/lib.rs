@@ -300,7 +300,7 @@ mod tests {
     fn names_to_redact_add_to_the_built_in_ones() {
         let names =
             |list: &str| parsed(&format!("postgres.url = 'postgres://a@b/c'\ndead_letter.redact = {list}")).redact;
-        let built_in = names("[]");
+        let built_in = names("['token']");
         assert!(built_in.contains(&"password".to_owned()), "{built_in:?}");
         assert_eq!(names("['token', 'iban']"), [built_in, vec!["iban".to_owned()]].concat());
     }

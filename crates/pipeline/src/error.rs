@@ -27,7 +27,7 @@ pub(crate) const MESSAGE_UNREADABLE: Code = Code::dead_letter("message-unreadabl
 /// A column that every event needs is empty.
 pub(crate) const COLUMN_EMPTY: Code = Code::dead_letter("column-empty");
 /// A row is due later than its commit.
-pub(crate) const DUE_LATER: Code = Code::dead_letter("due-later");
+pub const DUE_LATER: Code = Code::dead_letter("due-later");
 /// A column that becomes a header or a part of the subject has a control character.
 pub(crate) const CONTROL_CHARACTER: Code = Code::dead_letter("control-character");
 /// The payload is not JSON, although it must be.
@@ -440,6 +440,10 @@ pub const CODES: &[(Code, &str)] = &[
          confirmed to PostgreSQL. Start the relay again: it publishes those that are not in the stream.",
     ),
 ];
+
+/// How to avoid the dead letters of rows that are due later.
+pub const KEEP_POLLER: &str =
+    "keep your poller for such rows: see \"Run both side by side\" in docs/relay/migrate-from-a-poller.md";
 
 /// Returns how to fix the [`SAME_ID`] dead letter with this number.
 #[must_use]

@@ -1,7 +1,7 @@
 //! Rows that a poller would send only at a later time.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{fails, found, newest, repair, run_cli, sql_on, until_true};
+use waljet_integration::{LIMIT, fails, found, newest, run_cli, slot_free, sql_on, until_true};
 use waljet_testbed::Rig;
 
 use super::{events, header};
@@ -69,13 +69,17 @@ async fn a_row_that_is_due_later_becomes_a_dead_letter_unless_it_is_dropped_or_b
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repair_publishes_no_row_early() -> Result<()> {
-    let rig = shop("timestamptz").await?;
-    rig.init().await?;
+    let mut rig = shop("timestamptz").await?;
+    rig.up().await?;
+    write(&rig, "('first', NULL)").await?;
+    events(&rig, 1).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
     sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
     write(&rig, "('later', now() + '1 day'), ('now', now())").await?;
-    // The exit code reports the dead letter.
-    let _ = repair(&rig, &[]).await;
-    has(&rig, &["now"], "later").await
+    let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
+    ensure!(rig.stored().await? == 2, "{}{}", repaired.out, repaired.err);
+    has(&rig, &["first", "now"], "later").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

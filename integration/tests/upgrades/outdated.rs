@@ -115,6 +115,7 @@ async fn serve_waits_only_if_the_part_that_it_may_not_upgrade_is_the_relays() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_whose_first_login_gets_no_response_still_rejects_an_outdated_schema() -> Result<()> {
     let mut rig = newest().await?;
+    sql_on(&rig, "CREATE SCHEMA waljet").await?;
     install_previous(&rig, "postgres", RELAY).await?;
     let (listener, port) = (TcpListener::bind("127.0.0.1:0").await?, rig.postgres.port());
     rig.set(

@@ -11,7 +11,7 @@ use waljet_jetstream::error::size_limit_hint;
 use waljet_job::halt;
 use waljet_job::units::human_bytes;
 use waljet_pipeline::dead_letter::{COLUMN_FIELD, DeadLetterRecord, FieldChange, HistoryEntry};
-use waljet_pipeline::error::{SAME_ID, same_id_hint};
+use waljet_pipeline::error::{DUE_LATER, KEEP_POLLER, SAME_ID, same_id_hint};
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview};
 
 use super::{DeadLetterBackend, DeadLetters, Summary};
@@ -147,6 +147,7 @@ impl DeadLetters<'_> {
             (None, None) if reason == SAME_ID.name() => {
                 hint!("{}; then run: {}", same_id_hint(&number.to_string()), retry)
             }
+            (None, None) if reason == DUE_LATER.name() => hint!("{KEEP_POLLER}; to publish it at once: {}", retry),
             (None, None) => hint!("to publish it, run: {}", retry),
         }
     }

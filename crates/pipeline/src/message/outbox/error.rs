@@ -131,11 +131,7 @@ impl EventError {
             ),
             Self::Message(_) => "write messages with waljet.emit, which waljet init installs, and discard this dead \
                 letter".into(),
-            Self::DueLater(_) => hint!(
-                "keep your poller for such rows: see \"Run both side by side\" in docs/relay/migrate-from-a-poller.md; \
-                 to publish this event at once: {}",
-                command("dead-letters retry NUMBER")
-            ),
+            Self::DueLater(_) => error::KEEP_POLLER.into(),
             Self::Route(RouteError::Outside(_)) => hint!(
                 "if the subject is correct, add it to route.subjects and to the stream, restart the relay, and retry \
                  this event; otherwise correct it with: {}",
