@@ -26,10 +26,12 @@ impl OutboxOptions {
     #[must_use]
     pub fn event_ids(&self, table: &OutboxTable) -> EventIds {
         let first = if self.is_first_unread { self.unread.first() } else { self.tables.first() };
+        // Compare only the names, because `table` may have been adjusted to the columns in the database.
+        let is_same = |other: &OutboxTable| other.schema == table.schema && other.name == table.name;
         match table.id_prefix.as_deref() {
             Some("") => EventIds::Plain,
             Some(prefix) => EventIds::All(prefix.to_owned()),
-            None if first.is_none_or(|first| first == table) => EventIds::Plain,
+            None if first.is_none_or(is_same) => EventIds::Plain,
             None => EventIds::of_several(&table.to_string()),
         }
     }
