@@ -178,6 +178,7 @@ fn a_visitor_without_the_token_sees_what_the_manual_says(shop: &Shop) -> Result<
     let settings = "schema_versions final_statuses order rate concurrency body signature secret_version configured";
     let described = [
         ("names, states", "name state paused pause_cause created_at"),
+        ("who paused a target", "pause_note"),
         ("counters", counters),
         ("the host of each URL", "host"),
         ("the tenant", "tenant_id all_tenants"),

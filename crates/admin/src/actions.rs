@@ -175,10 +175,12 @@ async fn perform(
     });
     // Pause and resume return from here. Only retry and discard go on to select dead letters.
     let decision = match (action, target, pause_request) {
-        ("pause", Some(name), _) => return respond_with_timeout(TargetOperations::new(config).pause(name)).await,
+        ("pause", Some(name), _) => {
+            return respond_with_timeout(TargetOperations::new(config).pause(name, Some(&caller))).await;
+        }
         ("resume", Some(name), _) => return respond_with_timeout(TargetOperations::new(config).resume(name)).await,
         ("pause", None, Some(pause_request)) => {
-            return respond_with_timeout(body_request.consumers(config).pause(pause_request)).await;
+            return respond_with_timeout(body_request.consumers(config).pause(pause_request, Some(&caller))).await;
         }
         ("resume", None, Some(pause_request)) => {
             return respond_with_timeout(body_request.consumers(config).resume(pause_request)).await;

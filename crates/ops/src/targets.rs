@@ -32,10 +32,11 @@ use self::exposure::of_empty_list;
 use self::patterns::of_patterns;
 pub use self::settings_page::{AttemptReport, TargetState};
 pub use self::status_tracker::WebhooksStatus;
+use crate::history::pause_note;
 use crate::loss::LostEventCount;
 use crate::streams::Streams;
 use crate::webhooks::{attempts, prepared};
-use crate::{Effect, Operation, OperationOutcome, Redaction};
+use crate::{Caller, Effect, Operation, OperationOutcome, Redaction};
 
 /// How long a resend may spend counting the messages that the stream still has.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,6 +67,9 @@ pub struct TargetReport {
     pub host: Option<String>,
     /// Whether its events wait.
     pub paused: bool,
+    /// Who has paused it, when and why. Only the overview has that, since customers read this report, too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) pause_note: Option<String>,
     /// Whether its settings are in the configuration.
     pub configured: bool,
     /// The version of its secret.
@@ -163,7 +167,7 @@ impl TargetReport {
     pub(crate) fn new(row: TargetRow, status: TargetStatus) -> Self {
         let host = row.host();
         let TargetRow { paused, configured, secret_version, created_at, options, .. } = row;
-        Self { host, paused, configured, secret_version, created_at, options, status }
+        Self { host, paused, pause_note: None, configured, secret_version, created_at, options, status }
     }
 }
 
@@ -300,10 +304,11 @@ impl<'a> TargetOperations<'a> {
         })
     }
 
-    /// Pauses a target, so that its events wait.
-    pub fn pause(&'a self, name: &'a str) -> Operation<'a, Pause> {
+    /// Pauses a target, so that its events wait. The `caller` is shown with the pause.
+    pub fn pause(&'a self, name: &'a str, caller: Option<&'a Caller>) -> Operation<'a, Pause> {
         Box::pin(async move {
-            self.store.pause(&self.find(name).await?.0).await?;
+            let note = caller.map(pause_note);
+            self.store.pause(&self.find(name).await?.0, note.as_deref()).await?;
             let until =
                 hint!("its events wait until you run: {}", command(format!("targets resume {}", shell_operand(name))));
             Ok(OperationOutcome::of(Pause { name: name.to_owned(), paused: true, waiting: None }).remark(until))

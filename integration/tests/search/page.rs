@@ -3,10 +3,11 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use waljet_integration::{Browser, run_cli, sql_on};
+use waljet_testbed::connect;
 
 use super::shop::{Shop, TOTAL};
-use crate::overview::{click, until_answered};
-use crate::status_page::{TOKEN, UNREADABLE, holds, keep_picture, press, resize, shows, submit};
+use crate::overview::{click, type_key, until_answered};
+use crate::status_page::{TOKEN, UNREADABLE, holds, is_in_view, keep_picture, press, resize, shows, submit};
 
 async fn open(shop: &Shop) -> Result<Browser> {
     let mut browser = Browser::start(shop.rig.config().parent().context("the rig has no folder")?).await?;
@@ -46,6 +47,59 @@ async fn can_be_read_at_both_widths(browser: &mut Browser) -> Result<()> {
         ensure!(browser.run(is_first).await? == true, "{width} pixels: the problem is below the first screen");
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser"]
+async fn a_pause_is_shown_where_it_was_made_with_its_author_and_cannot_be_cancelled_once_sent() -> Result<()> {
+    let shop = Shop::open().await?;
+    let test = async {
+        let browser = &mut open(&shop).await?;
+        shows(browser, "handler-table", "working").await?;
+        browser.run("document.getElementById('consumers').scrollIntoView()").await?;
+        click(browser, "Pause consumer billing").await?;
+        confirm(browser, "the tax rates are wrong", Some(TOKEN)).await?;
+        shows(browser, "consumer-table", "pausedby anna at 127.0.0.1, ").await?;
+        shows(browser, "problems", "Z: the tax rates are wrong)").await?;
+        shows(browser, "state", "Partly paused").await?;
+        is_in_view(browser, "#consumer-table .wrong").await?;
+        until_answered(browser).await?;
+
+        let blocker = connect(&shop.rig.postgres.url()).await?;
+        click(browser, "Pause target acme").await?;
+        blocker.batch_execute("BEGIN; SELECT FROM waljet.target FOR UPDATE").await?;
+        confirm(browser, "they haven't paid", None).await?;
+        browser.run("document.getElementById('ask-cancel').click()").await?;
+        type_key(browser, "Escape", "").await?;
+        holds(browser, "document.getElementById('ask').open").await?;
+        blocker.batch_execute("ROLLBACK").await?;
+        until_answered(browser).await?;
+        shows(browser, "target-table", "pausedby anna at 127.0.0.1, ").await?;
+        shop.publish("order/1", "paid", 0).await?;
+        shows(browser, "problems", "Z: they haven't paid)").await?;
+        keep_picture(browser, "paused", "targets").await?;
+        // Customers get the same report on their settings page.
+        let shown = run_cli(&shop.rig, &["targets", "show", "acme", "--json"]).await?;
+        ensure!(shown.code == 0 && !shown.out.contains("anna"), "{}{}", shown.out, shown.err);
+
+        for owner in ["consumer billing", "target acme"] {
+            browser
+                .run(&format!("document.querySelector('#problems [aria-label=\"Resume {owner}\"]').click()"))
+                .await?;
+            press(browser, None).await?;
+            until_answered(browser).await?;
+        }
+        shows(browser, "reason-text", "Events flow, and none is stuck.").await?;
+
+        // The next pause is somebody else's.
+        let pause =
+            "UPDATE waljet.target SET paused = true; UPDATE waljet.consumer_declaration SET paused_types = '{*}'";
+        sql_on(&shop.rig, pause).await?;
+        shows(browser, "target-table", "paused").await?;
+        shows(browser, "consumer-table", "paused").await?;
+        holds(browser, "!document.querySelector('main').innerText.includes('anna')").await
+    };
+    shop.with_worker(Box::pin(test)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -61,6 +61,8 @@ pub struct TargetRow {
     pub(crate) public_types: Option<Arc<[String]>>,
     /// Whether the target is paused, so that its events wait.
     pub paused: bool,
+    /// If it was paused over HTTP: by whom, when and why.
+    pub pause_note: Option<String>,
     /// Whether the target's settings are in the configuration file.
     pub configured: bool,
     /// The version of the target's signing secret.

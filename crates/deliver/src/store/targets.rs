@@ -168,10 +168,17 @@ impl TargetStore {
         self.0.cached("read the targets", &sql).await
     }
 
-    /// Pauses a target, so that its events wait.
-    pub fn pause<'a>(&'a self, TargetRow { id, .. }: &'a TargetRow) -> BoxFuture<'a, Result<(), Fault>> {
+    /// Pauses a target, so that its events wait. A target that is paused already keeps its note.
+    pub fn pause<'a>(
+        &'a self,
+        TargetRow { id, .. }: &'a TargetRow,
+        note: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(async move {
-            self.change("pause the target", &format!("UPDATE waljet.target SET paused = true WHERE id = {id}")).await
+            let set = |note| format!(", pause_note = CASE WHEN paused THEN pause_note ELSE {note} END");
+            let note = note.map(quote_literal).map(set).unwrap_or_default();
+            let sql = format!("UPDATE waljet.target SET paused = true{note} WHERE id = {id}");
+            self.change("pause the target", &sql).await
         })
     }
 

@@ -6,6 +6,8 @@
 //! status that its *owner* (the dispatcher that serves it) reports. Only `d` exists before a dispatcher has served the
 //! consumer. Defaults replace the columns that the role may not read.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 use tokio_postgres::Row;
 use waljet_engine::database::{Backfill, SkippedEvents};
@@ -96,6 +98,8 @@ pub struct Settings {
 pub struct Pauses {
     /// The types and patterns whose events must not start. `*` is the whole consumer.
     pub types: Vec<String>,
+    /// For those of `types` that were paused over HTTP: by whom, when and why.
+    pub notes: BTreeMap<String, String>,
     /// How often the consumer was resumed.
     pub resumes: i32,
 }
@@ -129,6 +133,7 @@ impl ConsumerTables {
         let Some(readable) = self.readable_declarations().await? else { return Ok(Vec::new()) };
         let has_pauses = readable.has("consumer_declaration", &["paused_types", "resumes"]);
         let pauses = if has_pauses { PAUSE_COLUMNS } else { "'{}'::text[] AS paused_types, 0 AS resumes" };
+        let notes = if readable.has("consumer_declaration", &["pause_notes"]) { "d.pause_notes::text" } else { "'{}'" };
         let report = if readable.has("consumer_dispatch", &["report"]) { REPORT_COLUMN } else { "NULL::text" };
         let has_settings = readable.has("consumer_declaration", &["stream", "bound_role"])
             && readable.has("consumer_dispatch", &["rival_stream", "rival_seen_at"]);
@@ -146,7 +151,7 @@ impl ConsumerTables {
                 s.unserved, d.declared_at >= now() - {lease} * interval '1 s' AS is_just_declared,
                 (NOT ({is_owned}) AND p.seen_at >= now() - interval '1 s'
                     * CASE WHEN s.workers > 0 THEN {lease} ELSE {HANDOVER_SECONDS} END) IS TRUE AS is_between_owners,
-                {COPIED_AT} IS NOT NULL AS is_in_copy, {late_types} AS late_types,
+                {COPIED_AT} IS NOT NULL AS is_in_copy, {late_types} AS late_types, {notes} AS pause_notes,
                 CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap, {pauses}, {report} AS report
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
                 LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
@@ -191,17 +196,20 @@ impl ConsumerTables {
         self.query("accept the gap", sql, &[&name, &gap, &replays], |_| Ok(())).await.map(drop)
     }
 
-    /// Adds a pause, unless it exists.
-    pub async fn pause(&self, name: &str, pattern: &str) -> Result<(), Fault> {
-        let sql = "UPDATE waljet.consumer_declaration SET paused_types = array_append(paused_types, $2)
+    /// Adds a pause with its note, unless the pause exists.
+    pub async fn pause(&self, name: &str, pattern: &str, note: Option<&str>) -> Result<(), Fault> {
+        let sql = "UPDATE waljet.consumer_declaration
+            SET paused_types = array_append(paused_types, $2::text),
+                pause_notes = jsonb_strip_nulls(pause_notes || jsonb_build_object($2::text, $3::text))
             WHERE name = $1 AND $2 <> ALL (paused_types)";
-        self.query("pause the consumer", sql, &[&name, &pattern], |_| Ok(())).await.map(drop)
+        self.query("pause the consumer", sql, &[&name, &pattern, &note], |_| Ok(())).await.map(drop)
     }
 
     /// Removes a pause, without retrying failed events early.
     pub async fn remove_pause(&self, name: &str, pattern: &str) -> Result<(), Fault> {
-        let sql =
-            "UPDATE waljet.consumer_declaration SET paused_types = array_remove(paused_types, $2) WHERE name = $1";
+        let sql = "UPDATE waljet.consumer_declaration
+            SET paused_types = array_remove(paused_types, $2::text), pause_notes = pause_notes - $2::text
+            WHERE name = $1";
         self.query("remove the pause", sql, &[&name, &pattern], |_| Ok(())).await.map(drop)
     }
 
@@ -209,8 +217,8 @@ impl ConsumerTables {
     pub async fn resume(&self, name: &str, pattern: &str, ended: &[&String]) -> Result<(), Fault> {
         let sql = "
             UPDATE waljet.consumer_declaration
-            SET paused_types = ARRAY(SELECT paused FROM unnest(paused_types) paused WHERE paused <> ALL ($3)),
-                resumes = resumes + 1, resumed_type = $2
+            SET paused_types = ARRAY(SELECT paused FROM unnest(paused_types) paused WHERE paused <> ALL ($3::text[])),
+                pause_notes = pause_notes - $3::text[], resumes = resumes + 1, resumed_type = $2
             WHERE name = $1";
         self.query("resume the consumer", sql, &[&name, &pattern, &ended], |_| Ok(())).await.map(drop)
     }
@@ -236,7 +244,11 @@ fn declaration(row: &Row) -> Result<DeclarationRow, tokio_postgres::Error> {
         }),
         None => None,
     };
-    let pauses = Pauses { types: row.try_get("paused_types")?, resumes: row.try_get("resumes")? };
+    let pauses = Pauses {
+        types: row.try_get("paused_types")?,
+        notes: serde_json::from_str(row.try_get("pause_notes")?).unwrap_or_default(),
+        resumes: row.try_get("resumes")?,
+    };
     let settings = Settings {
         stream: row.try_get("stream")?,
         rival_stream: row.try_get("rival_stream")?,

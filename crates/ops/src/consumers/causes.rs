@@ -167,9 +167,10 @@ fn pause(consumer: &str, pattern: &String, workers: &WorkersState) -> WaitCause 
     let paused = if pattern == ALL_TYPES { "it" } else { pattern };
     let is_ignored = workers.workers.is_some() && !workers.confirmed_pauses.contains(pattern);
     let ignored = if is_ignored { ", but its dispatcher has not confirmed that" } else { "" };
-    // The tables do not say who has paused a consumer, and `waljet copy` pauses all.
+    // A command leaves no note, and `waljet copy` pauses all.
+    let note = workers.pause_notes.get(pattern).map(|note| format!(" ({note})")).unwrap_or_default();
     let who = if workers.is_in_copy && pattern == ALL_TYPES { "waljet copy or an operator" } else { "an operator" };
-    let what = format!("{who} has paused {paused}{ignored}");
+    let what = format!("{who} has paused {paused}{note}{ignored}");
     WaitCause::problem(Attention, "paused", what, resume_command(consumer, pattern))
         .of_types(std::slice::from_ref(pattern))
 }

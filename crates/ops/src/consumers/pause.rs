@@ -18,7 +18,8 @@ use super::location::{Location, locate};
 use super::polling::poll_declaration;
 use super::state::report_of;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
-use crate::{Operation, OperationOutcome};
+use crate::history::pause_note;
+use crate::{Caller, Operation, OperationOutcome};
 
 /// The limits for the length of a pattern and the number of pauses. The same limits apply to declared types.
 const MAX_PATTERN_BYTES: usize = 255;
@@ -51,7 +52,8 @@ pub struct PauseChange {
 
 impl Consumers {
     /// Pauses the events of a consumer or type until they are resumed. Events that are being processed finish.
-    pub fn pause<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
+    /// The `caller` is shown with the pause.
+    pub fn pause<'a>(&'a self, request: PauseRequest<'a>, caller: Option<&'a Caller>) -> Operation<'a, PauseChange> {
         Box::pin(async move {
             let (tables, name, paused) = self.validate_pause(request).await?;
             let request = PauseRequest { name: &name, ..request };
@@ -60,7 +62,7 @@ impl Consumers {
                 let what = format!("consumer {name:?} already has {MAX_PAUSES} pauses, which is the maximum");
                 return Err(halt(CONSUMER, what).hint("pause a pattern such as 'order.*' instead").into());
             }
-            tables.pause(name, pattern).await?;
+            tables.pause(name, pattern, caller.map(pause_note).as_deref()).await?;
             let outcome = wait_for_confirmation(&tables, request).await?;
             let resume_hint = hint!("the events wait until you run: {}", resume_command(name, pattern)).escaped();
             let resume_hint = outcome.faults.is_empty().then_some(resume_hint);

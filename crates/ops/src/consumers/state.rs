@@ -89,6 +89,9 @@ pub struct WorkersState {
     pub fair: bool,
     /// The types and patterns that operators have paused. `*` is the whole consumer.
     pub paused_types: Vec<String>,
+    /// For those of `paused_types` that were paused over HTTP: by whom, when and why.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pause_notes: BTreeMap<String, String>,
     /// The stream that the workers or an operator have specified.
     pub named_stream: Option<String>,
     /// If set, only this role and its members may run workers for the consumer.
@@ -135,6 +138,7 @@ impl From<DeclarationRow> for WorkersState {
             unprocessed: None,
             fair: report.fair,
             paused_types: pauses.types,
+            pause_notes: pauses.notes,
             named_stream: stream,
             bound_role,
             rival_stream,

@@ -107,7 +107,11 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
         Problem::new(SystemPart::Webhooks, "", Attention, "late", format!("the deliverer is behind the stream: {what}"))
             .hint("check the log of the deliverer, or its /readyz endpoint")
     });
-    let target_problems = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
+    let target_problems = webhooks.targets.iter().filter_map(|target| {
+        let problem = of_target(&target.status)?;
+        let Some(note) = &target.pause_note else { return Some(problem) };
+        Some(Problem { what: hint!("{}; an operator has paused it ({note})", problem.what), ..problem })
+    });
     let pattern_problems = webhooks.with_suspect_patterns.iter().take(IN_OVERVIEW).filter_map(of_patterns);
     let more_pattern_problems = (webhooks.with_suspect_patterns.len() > IN_OVERVIEW).then(|| {
         let what = format!("more than these {IN_OVERVIEW} targets have a wrong type");

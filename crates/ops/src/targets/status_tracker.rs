@@ -215,6 +215,10 @@ impl TargetReader {
 
     async fn list(&self, search: &str) -> Result<Vec<TargetReport>, Fault> {
         let (found, options) = (self.store.search(search, IN_OVERVIEW).await?, &self.config.deliver.options);
-        Ok(found.into_iter().map(|(row, status)| TargetReport::new(row.with(options), status)).collect())
+        let report = |(row, status): (TargetRow, TargetStatus)| {
+            let pause_note = row.pause_note.clone();
+            TargetReport { pause_note, ..TargetReport::new(row.with(options), status) }
+        };
+        Ok(found.into_iter().map(report).collect())
     }
 }

@@ -205,7 +205,8 @@ pub fn watcher_grants() -> Vec<Grant> {
         all.table(own(table), &["SELECT"]);
     }
     let of_events = ["consumer", "dead", "attempts", "stored_at", "published_at", "is_postponed", "event_type"];
-    let of_declarations = ["name", "declared_at", "accepted_gaps", "paused_types", "resumes", "stream", "bound_role"];
+    let of_declarations =
+        ["name", "declared_at", "accepted_gaps", "paused_types", "pause_notes", "resumes", "stream", "bound_role"];
     for (table, columns) in [("_event", &of_events[..]), ("_declaration", &of_declarations)] {
         columns.iter().for_each(|name| all.add(GrantObject::Column(own(table), (*name).to_owned()), &["SELECT"]));
     }
@@ -238,7 +239,10 @@ pub fn deliverer_grants() -> Vec<Grant> {
     let mut all = Grants::default();
     all.add(GrantObject::Database, &["CONNECT"]);
     all.table(own("target"), &["SELECT", "DELETE"]);
-    let columns = [("INSERT", &["name", "configured"][..]), ("UPDATE", &["paused", "secret_version", "credentials"])];
+    let columns = [
+        ("INSERT", &["name", "configured"][..]),
+        ("UPDATE", &["paused", "pause_note", "secret_version", "credentials"]),
+    ];
     for (privilege, names) in columns {
         names.iter().for_each(|name| all.add(GrantObject::Column(own("target"), (*name).to_owned()), &[privilege]));
     }

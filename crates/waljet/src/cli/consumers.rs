@@ -201,7 +201,9 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
             |all| format_list(all),
         ),
         None | Some(Command::List) => global.print(block_on(consumers.list())?, args.json, |all| format_list(all)),
-        Some(Command::Pause(types)) => global.print(block_on(consumers.pause(types.request()))?, args.json, pause_text),
+        Some(Command::Pause(types)) => {
+            global.print(block_on(consumers.pause(types.request(), None))?, args.json, pause_text)
+        }
         Some(Command::Resume(types)) => {
             global.print(block_on(consumers.resume(types.request()))?, args.json, pause_text)
         }

@@ -153,7 +153,7 @@ pub(crate) fn run(global: &Global, args: &TargetsArgs) -> Result<Exit, Failure> 
             global.print(block_on(secret)?, json, |report| format!("{}\n", report.secret))
         }
         Command::Test(target) => global.print(block_on(targets.test(&target.name))?, json, format_attempt),
-        Command::Pause(target) => global.print(block_on(targets.pause(&target.name))?, json, format_pause),
+        Command::Pause(target) => global.print(block_on(targets.pause(&target.name, None))?, json, format_pause),
         Command::Resume(target) => global.print(block_on(targets.resume(&target.name))?, json, format_pause),
         Command::Attempts { target, event, limit, cursor } => {
             let query = AttemptQuery { event: event.clone(), limit: *limit, cursor: *cursor };
