@@ -1,7 +1,7 @@
 //! A migration of the outbox does not wait for a job that reads it, and the job loses and repeats nothing.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, commit_singly, newest, oldest, run_cli, sql_on, stored, until_true};
+use waljet_integration::{LIMIT, commit_singly, nap, newest, oldest, run_cli, sql_on, stored, until_true};
 use waljet_testbed::{Program, Rig, connect, large_transaction, wait_for};
 
 use super::{DROP_SLOT, room_for};
@@ -33,6 +33,8 @@ async fn migrate_during(rig: &Rig, args: &[&str]) -> Result<()> {
     let job = start(rig, args)?;
     stored(rig, before + 100).await.with_context(|| job.log())?;
     sql_on(rig, MIGRATION).await?;
+    // The job stays stuck for longer than the `statement_timeout` of its session.
+    nap(11_000).await;
     room_for(rig, None).await?;
     ends_well(job).await
 }

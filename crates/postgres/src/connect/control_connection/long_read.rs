@@ -27,6 +27,7 @@ use crate::sql::quote_literal;
 
 /// How long it may take to read whole tables, or to wait for a migration.
 const READ_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Each request needs this, also a `FETCH`: its time includes the wait for a slow reader.
 const NO_SERVER_TIMEOUTS: &str = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;";
 /// How often to look for sessions that wait for the read. A shorter read needs no second connection.
 const WATCH_INTERVAL: Duration = Duration::from_millis(400);
@@ -163,7 +164,8 @@ impl ControlConnection {
     /// Returns all rows of the only cursor, and closes it. This is for a result of moderate size, which the server may
     /// copy once more.
     pub(crate) async fn fetch_all(&self, context: &str) -> Result<SimpleQueryStream, Fault> {
-        let rows = self.stream(context, &format!("FETCH ALL FROM waljet_0;{}", self.closing_sql())).await;
+        let rows =
+            self.stream(context, &format!("{NO_SERVER_TIMEOUTS}FETCH ALL FROM waljet_0;{}", self.closing_sql())).await;
         self.set_in_transaction(false);
         rows
     }
@@ -210,7 +212,11 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     pub(crate) fn new(index: usize) -> Self {
-        Self { fetch: format!("FETCH {FETCH_ROWS} FROM waljet_{index}"), rows: None, fetched: FETCH_ROWS }
+        Self {
+            fetch: format!("{NO_SERVER_TIMEOUTS}FETCH {FETCH_ROWS} FROM waljet_{index}"),
+            rows: None,
+            fetched: FETCH_ROWS,
+        }
     }
 
     /// Returns the next row, or `None` after the last.
