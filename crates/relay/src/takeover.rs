@@ -61,21 +61,28 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
         let stream = stream_before_relay(stream_state(config).await?);
         // Take the snapshot first and read the slot afterwards. Otherwise a row that is committed in between would be
         // in the snapshot but not among the slot's ids, and would be recorded as an earlier row.
-        let recording = Recording::begin(&config.source, &[]).await?;
-        let in_slot = if config.polls() { Vec::new() } else { ids_in_slot(config).await? };
-        let mut rows = 0;
-        for (table, name) in tables {
-            let ids = config.outbox.event_ids(table);
-            let own = match &first_snapshot {
-                Some(first) => OwnRows::After(first),
-                None => OwnRows::InSlot(in_slot.iter().filter_map(|id| ids.row_id(id)).collect()),
+        loop {
+            let recording = Recording::begin(&config.source, &[]).await?;
+            let work = async {
+                let in_slot = if config.polls() { Vec::new() } else { ids_in_slot(config).await? };
+                let mut rows = 0;
+                for &(table, name) in &tables {
+                    let ids = config.outbox.event_ids(table);
+                    let own = match &first_snapshot {
+                        Some(first) => OwnRows::After(first),
+                        None => OwnRows::InSlot(in_slot.iter().filter_map(|id| ids.row_id(id)).collect()),
+                    };
+                    rows += recording.add((table, name), own, &stream).await?;
+                }
+                if rows > 0 {
+                    recording.commit().await?;
+                }
+                Ok::<_, Fault>(rows)
             };
-            rows += recording.add((table, name), own, &stream).await?;
+            if let Some(rows) = recording.unless_interrupted(work).await? {
+                return Ok(rows);
+            }
         }
-        if rows > 0 {
-            recording.commit().await?;
-        }
-        Ok(rows)
     })
 }
 
@@ -95,11 +102,19 @@ pub fn record_decision<'a>(
             if has_stream { stream_before_relay(stream_state(config).await?) } else { StreamBefore::default() };
         // The old poller's last transaction may still be marking rows as sent.
         let awaited = Vec::from_iter(tables.iter().map(|(_, name)| *name).filter(|_| published.is_some()));
-        let (recording, mut rows) = (Recording::begin(source, &awaited).await?, 0);
-        for table in tables {
-            rows += recording.add(table, published.map_or(OwnRows::None, OwnRows::Matching), &stream).await?;
+        loop {
+            let recording = Recording::begin(source, &awaited).await?;
+            let work = async {
+                let mut rows = 0;
+                for &table in &tables {
+                    rows += recording.add(table, published.map_or(OwnRows::None, OwnRows::Matching), &stream).await?;
+                }
+                recording.commit().await.map(|()| rows)
+            };
+            if let Some(rows) = recording.unless_interrupted(work).await? {
+                return Ok(Some(rows));
+            }
         }
-        recording.commit().await.map(|()| Some(rows))
     })
 }
 
@@ -153,15 +168,24 @@ pub fn record_added<'a>(
     Box::pin(async move {
         // The relay has not begun later for having another table.
         let stream = EarlierRows::read(&config.source, &Vec::from_iter(config.tables())).await?.stream;
-        let (stream, recording) = (stream.unwrap_or_default(), Recording::begin_beside_others(&added.source).await?);
-        let mut all = 0;
-        for (table, name) in added.tables() {
-            let rows =
-                recording.add((table, name), published.map_or(OwnRows::None, OwnRows::Matching), &stream).await?;
-            coverage::permit(&recording, name, rows > 0 && !config.polls()).await?;
-            all += rows;
+        let stream = stream.unwrap_or_default();
+        loop {
+            let recording = Recording::begin_beside_others(&added.source).await?;
+            let work = async {
+                let mut all = 0;
+                for (table, name) in added.tables() {
+                    let rows = recording
+                        .add((table, name), published.map_or(OwnRows::None, OwnRows::Matching), &stream)
+                        .await?;
+                    coverage::permit(&recording, name, rows > 0 && !config.polls()).await?;
+                    all += rows;
+                }
+                recording.commit().await.map(|()| all)
+            };
+            if let Some(rows) = recording.unless_interrupted(work).await? {
+                return Ok(rows);
+            }
         }
-        recording.commit().await.map(|()| all)
     })
 }
 
@@ -280,16 +304,24 @@ pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call
         // The old poller's last transaction may still be marking rows as sent, so `begin` is given the tables to wait
         // for.
         let names = Vec::from_iter(source.tables.iter().map(|table| &table.name));
-        let recording = Recording::begin(source, &names).await?;
-        let mut rows = 0;
-        for table in tables {
-            rows += recording.add(table, OwnRows::Matching(condition), &stream).await?;
+        loop {
+            let recording = Recording::begin(source, &names).await?;
+            let work = async {
+                let mut rows = 0;
+                for &table in &tables {
+                    rows += recording.add(table, OwnRows::Matching(condition), &stream).await?;
+                }
+                if backfill::unfinished(source, &SharedControlConnection::default()).await?.as_deref()
+                    != Some(condition)
+                {
+                    backfill::mark(source, condition).await?;
+                }
+                recording.commit().await.map(|()| rows)
+            };
+            if let Some(rows) = recording.unless_interrupted(work).await? {
+                return Ok(Excluded { rows, stream_has_all: has_all_since(&current_stream, &stream) });
+            }
         }
-        if backfill::unfinished(source, &SharedControlConnection::default()).await?.as_deref() != Some(condition) {
-            backfill::mark(source, condition).await?;
-        }
-        recording.commit().await?;
-        Ok(Excluded { rows, stream_has_all: has_all_since(&current_stream, &stream) })
     })
 }
 

@@ -79,11 +79,17 @@ async fn a_migration_does_not_wait_for_a_repair() -> Result<()> {
 async fn a_backfill_that_is_still_reading_makes_way_for_a_migration_and_ends_where_its_slot_begins() -> Result<()> {
     // This function stops the read of the rows while it has its lock.
     const GATE: &str = "CREATE FUNCTION gate() RETURNS boolean LANGUAGE sql AS $$ SELECT CASE
-        WHEN current_query() LIKE '%payload%ORDER BY%' THEN pg_advisory_xact_lock_shared(7) IS NOT NULL ELSE true END $$";
-    for migration in [MIGRATION, "SET lock_timeout = '20s'; ALTER TABLE outbox DROP unused"] {
+        WHEN current_query() LIKE 'STEP' THEN pg_advisory_xact_lock_shared(7) IS NOT NULL ELSE true END $$";
+    const READ: &str = "%payload%ORDER BY%";
+    const DROP_COLUMN: &str = "SET lock_timeout = '20s'; ALTER TABLE outbox DROP unused";
+    // The last two steps check the condition, and record the rows that it excludes.
+    for (step, migration) in
+        [(READ, MIGRATION), (READ, DROP_COLUMN), ("%count%", MIGRATION), ("%FROM earlier%", MIGRATION)]
+    {
+        let gate = GATE.replace("STEP", step);
         let rig = newest().await?;
         let table = run_cli(&rig, &["schema", "outbox"]).await?.out;
-        sql_on(&rig, &format!("{table}; ALTER TABLE outbox ADD unused text; {GATE}")).await?;
+        sql_on(&rig, &format!("{table}; ALTER TABLE outbox ADD unused text; {gate}")).await?;
         let client = connect(&rig.postgres.url()).await?;
         commit_singly(&client, 50).await?;
         client.batch_execute("SELECT pg_advisory_lock(7)").await?;
@@ -95,7 +101,7 @@ async fn a_backfill_that_is_still_reading_makes_way_for_a_migration_and_ends_whe
         commit_singly(&client, 10).await?;
         client.batch_execute("SELECT pg_advisory_unlock(7)").await?;
         ends_well(job).await?;
-        slot_continues(rig).await.context(migration)?;
+        slot_continues(rig).await.with_context(|| format!("{step}: {migration}"))?;
     }
     Ok(())
 }

@@ -15,7 +15,6 @@ use crate::connect::row::{parsed, text};
 use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{PRIVILEGE, hint_for};
 use crate::options::{SourceOptions, TableName};
-use crate::outbox::row::NEXT_ROW_TIMEOUT;
 use crate::source::repair_lock::ask;
 use crate::sql::{quote_ident, quote_literal};
 
@@ -28,7 +27,6 @@ pub async fn check_condition(source: &SourceOptions, table: &TableName, conditio
     let context = format!("apply the condition of --where to table {table}");
     let mut control = ControlConnection::connect(&source.connect).await?;
     control.forbid_writes().await?;
-    control.set(&[("statement_timeout", "0")]).await?;
     let rows = format!("SELECT count(*) FROM {} WHERE", table.quoted());
     let (bare, enclosed) = (format!("{rows} {condition}"), format!("{rows} ({condition}\n) IS NOT TRUE"));
     // Guard against SQL injection: a prepared statement is a single statement, and a text that parses both with and
@@ -41,7 +39,7 @@ pub async fn check_condition(source: &SourceOptions, table: &TableName, conditio
     };
     let parsed = parse.await;
     parsed.map_err(|error| control.failed(&context, error))?;
-    control.rows_within(&context, &enclosed, NEXT_ROW_TIMEOUT).await.map(drop)
+    control.scan(&context, table, enclosed).await.map(drop)
 }
 
 /// Counts the rows that a [checked](check_condition) condition excludes, among those that meet `filter`.
@@ -53,10 +51,9 @@ pub async fn count_excluded(
 ) -> Result<u64, Fault> {
     let control = ControlConnection::connect(&source.connect).await?;
     control.forbid_writes().await?;
-    control.set(&[("statement_timeout", "0")]).await?;
     // The line break ends any `--` comment in the condition, which would otherwise swallow the parenthesis.
     let sql = format!("SELECT count(*) FROM {} WHERE ({condition}\n) IS NOT TRUE AND ({filter})", table.quoted());
-    let rows = control.rows_within(&format!("count the excluded rows of {table}"), &sql, NEXT_ROW_TIMEOUT).await?;
+    let rows = control.scan(&format!("count the excluded rows of {table}"), table, sql).await?;
     rows.first().map_or(Ok(0), |row| parsed(row, "count"))
 }
 

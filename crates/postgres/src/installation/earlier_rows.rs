@@ -14,6 +14,7 @@ use waljet_fault::{Action, Fault, hint};
 use waljet_pipeline::{OutboxTable, Visible};
 
 use super::existing_rows::IS_READABLE;
+use crate::connect::control_connection::long_read::BlockingWatch;
 use crate::connect::control_connection::{ControlConnection, REPEATABLE_READ};
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::error::{PRIVILEGE, TABLE_MISSING, hint_own_tables};
@@ -123,13 +124,14 @@ impl EarlierRows {
         if !control.rows(&context, &readable).await?.is_empty() && !control.rows(&context, &any_row).await?.is_empty() {
             let is_visible = first.map(|first| is_stored(table.columns.xid.as_deref().unwrap_or_default(), first));
             let sql = format!(
-                "SET LOCAL statement_timeout = 0; SELECT {} AS id FROM {} WHERE ({}) IS NOT TRUE AND {}",
+                "SELECT {} AS id FROM {} WHERE ({}) IS NOT TRUE AND {}",
                 id_text(name, &table.columns.id),
                 name.quoted(),
                 is_earlier.unwrap_or("false"),
                 is_visible.as_deref().unwrap_or("true")
             );
-            let rows = control.rows_within(&context, &sql, NEXT_ROW_TIMEOUT).await?;
+            // A long read needs a session that is not shared.
+            let rows = ControlConnection::connect(&source.connect).await?.scan(&context, name, sql).await?;
             ids.extend(rows.iter().map(|row| text(row, "id").to_owned()));
         }
         control.keep_open();
@@ -165,8 +167,11 @@ pub enum OwnRows<'a> {
 }
 
 /// A transaction that replaces the record of the earlier rows. It sees the rows that were committed at its start.
+///
+/// It is ended if a migration waits for its locks. The caller then [starts again](Self::unless_interrupted).
 #[derive(Debug)]
 pub struct Recording {
+    watch: BlockingWatch,
     pub(super) control: ControlConnection,
     /// The slot's name, as an SQL literal.
     pub(super) slot: String,
@@ -201,11 +206,14 @@ impl Recording {
             until_writers_end(&control, table, DEFAULT_CREATE_TIMEOUT).await?;
         }
         control.set(&[("statement_timeout", "0")]).await?;
+        for table in &source.tables {
+            control.wait_for_migration(&table.name).await?;
+        }
         // A table that is rewritten after the snapshot would seem to be empty.
         let locks: String =
             source.tables.iter().map(|table| format!("LOCK {} IN ACCESS SHARE MODE;", table.name.quoted())).collect();
         control.begin_locked(CONTEXT, REPEATABLE_READ, &locks).await?;
-        Ok(Self { control, slot: quote_literal(&source.slot) })
+        Ok(Self { watch: control.end_if_blocking().await?, control, slot: quote_literal(&source.slot) })
     }
 
     /// Records the earlier rows of a table, and returns their number.
@@ -215,7 +223,7 @@ impl Recording {
         own: OwnRows<'_>,
         stream: &StreamBefore,
     ) -> Result<u64, Fault> {
-        let (Self { control, slot }, id, outbox) = (self, &table.columns.id, name.oid());
+        let (Self { control, slot, .. }, id, outbox) = (self, &table.columns.id, name.oid());
         let time = AgeColumns::read(control, &[(table, name)]).await?.pop().and_then(|columns| columns.created_at);
         let is_own = match &own {
             OwnRows::None => "false".to_owned(),
@@ -277,8 +285,19 @@ impl Recording {
     }
 
     /// Commits the new record.
-    pub async fn commit(self) -> Result<(), Fault> {
+    pub async fn commit(&self) -> Result<(), Fault> {
         self.control.commit(CONTEXT).await
+    }
+
+    /// Runs `work`, which uses this recording. Returns `None` if the transaction had to make way for a migration.
+    pub async fn unless_interrupted<T>(
+        &self,
+        work: impl Future<Output = Result<T, Fault>>,
+    ) -> Result<Option<T>, Fault> {
+        match work.await {
+            Err(_) if self.watch.has_ended_session() => Ok(None),
+            result => result.map(Some),
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use waljet_pipeline::journal::{Limit, Survey, TableLimits};
 use waljet_pipeline::restore::catch_up::RowAge;
 use waljet_pipeline::{OutboxTable, Visible};
 
-use super::row::{NEXT_ROW_TIMEOUT, RowOptions, micros, until_writers_end_quietly};
+use super::row::{RowOptions, micros, until_writers_end_quietly};
 use super::writer::{SqlSnapshot, shows_unfinished};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
@@ -153,16 +153,14 @@ impl AgeColumns {
     /// Reads the limit with a scan of the whole table. A column gives no limit if any row has NULL in it.
     async fn limit(&self, control: &ControlConnection) -> Result<Option<Limit>, Fault> {
         let sql = format!(
-            "SET LOCAL statement_timeout = 0; \
-             SELECT count(*) = 0 AS is_empty, CASE WHEN count(sequence) = count(*) THEN max(sequence) END AS sequence, \
+            "SELECT count(*) = 0 AS is_empty, CASE WHEN count(sequence) = count(*) THEN max(sequence) END AS sequence, \
              CASE WHEN count(created_at) = count(*) THEN max(created_at) END AS created_at \
              FROM (SELECT {}::bigint AS sequence, {} AS created_at FROM {} OFFSET 0) ages",
             value(self.sequence.as_deref()),
             micros(self.created_at.as_deref()),
             self.table.quoted()
         );
-        let rows =
-            control.rows_within(&format!("find the newest row of {}", self.table), &sql, NEXT_ROW_TIMEOUT).await?;
+        let rows = control.scan(&format!("find the newest row of {}", self.table), &self.table, sql).await?;
         let Some(row) = rows.first() else { return Ok(None) };
         Ok(match ["sequence", "created_at"].map(|column| text(row, column).parse().ok()) {
             _ if flag(row, "is_empty") => Some(Limit::Empty),

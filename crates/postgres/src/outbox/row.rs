@@ -309,9 +309,8 @@ impl RowOptions {
     /// Like [`read`](Self::read), for a query with at most one row.
     async fn first_row(&self, sql: &str) -> Result<Option<SimpleQueryRow>, Fault> {
         let control = ControlConnection::connect(&self.connect).await?;
-        let (context, queries) = (format!("read the rows of {}", self.table), [sql.to_owned()]);
-        let read = LongRead { context: &context, tables: &[&self.table], queries: &queries, ..LongRead::default() };
-        Ok(control.long_read(read).await.map_err(|fault| self.hint_select(fault))?.pop())
+        let rows = control.scan(&format!("read the rows of {}", self.table), &self.table, sql.to_owned()).await;
+        Ok(rows.map_err(|fault| self.hint_select(fault))?.pop())
     }
 
     async fn is_true(&self, condition: &str) -> Result<bool, Fault> {

@@ -9,17 +9,19 @@
 //! the read. No row has been used at that point, so the caller simply starts again.
 
 use std::pin::{Pin, pin};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream};
 use waljet_fault::Fault;
 
 use super::{ControlConnection, READ_COMMITTED, REPEATABLE_READ, RESPONSE_TIMEOUT};
-use crate::connect::row::{flag, if_present};
+use crate::connect::row::{flag, if_present, parsed};
 use crate::connect::server_error::ServerError;
 use crate::error;
 use crate::options::TableName;
@@ -61,6 +63,20 @@ pub(crate) enum Attempt {
     Rewritten,
 }
 
+/// See [`ControlConnection::end_if_blocking`]. The watching ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct BlockingWatch {
+    has_ended: Arc<AtomicBool>,
+    _task: JoinSet<Result<(), Fault>>,
+}
+
+impl BlockingWatch {
+    /// Returns whether a failure of the session may be the work of this watch.
+    pub(crate) fn has_ended_session(&self) -> bool {
+        self.has_ended.load(Ordering::Acquire)
+    }
+}
+
 impl ControlConnection {
     /// Repeats a read until it succeeds. It must take its own snapshot.
     pub(crate) async fn long_read(&self, read: LongRead<'_>) -> Result<Vec<SimpleQueryRow>, Fault> {
@@ -69,6 +85,16 @@ impl ControlConnection {
                 return Ok(rows);
             }
         }
+    }
+
+    /// Runs a query with a small result that may read a whole table.
+    pub(crate) async fn scan(
+        &self,
+        context: &str,
+        table: &TableName,
+        sql: String,
+    ) -> Result<Vec<SimpleQueryRow>, Fault> {
+        self.long_read(LongRead { context, tables: &[table], queries: &[sql], ..LongRead::default() }).await
     }
 
     /// Waits until no migration has a lock on a table, or is waiting for one.
@@ -149,16 +175,42 @@ impl ControlConnection {
             Some(session) => session,
             None => Self::connect_to(&self.login, &self.endpoint).await?,
         };
-        // On another server, the process id would be somebody else's.
-        let sql = format!(
-            "SELECT CASE WHEN extract(epoch FROM pg_postmaster_start_time()) = {} AND EXISTS (SELECT FROM pg_locks \
-             WHERE CASE WHEN NOT granted AND locktype = 'relation' THEN {pid} = ANY (pg_blocking_pids(pid)) END) \
-             THEN pg_cancel_backend({pid}) END AS cancelled",
-            quote_literal(&self.started)
-        );
+        let sql = format!("SELECT CASE WHEN {} THEN pg_cancel_backend({pid}) END AS cancelled", self.is_blocking(pid));
         let row = session.row("look for sessions that wait for a lock", &sql).await?;
         *watcher = Some(session);
         Ok(flag(&row, "cancelled"))
+    }
+
+    /// Returns the condition that another session waits for a table lock of session `pid`.
+    fn is_blocking(&self, pid: i32) -> String {
+        // On another server, the process id would be somebody else's.
+        format!(
+            "extract(epoch FROM pg_postmaster_start_time()) = {} AND EXISTS (SELECT FROM pg_locks \
+             WHERE CASE WHEN NOT granted AND locktype = 'relation' THEN {pid} = ANY (pg_blocking_pids(pid)) END)",
+            quote_literal(&self.started)
+        )
+    }
+
+    /// Ends this session as soon as another one waits for a table lock of its open transaction. This is for a long read
+    /// that also writes, and so takes many requests.
+    pub(crate) async fn end_if_blocking(&self) -> Result<BlockingWatch, Fault> {
+        const CONTEXT: &str = "look for sessions that wait for a lock";
+        let pid: i32 = parsed(&self.row(CONTEXT, "SELECT pg_backend_pid() AS pid").await?, "pid")?;
+        let (login, endpoint, is_blocking) = (Arc::clone(&self.login), self.endpoint.clone(), self.is_blocking(pid));
+        let (has_ended, mut task) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+        let watch_flag = Arc::clone(&has_ended);
+        task.spawn(async move {
+            sleep(WATCH_INTERVAL).await;
+            let session = Self::connect_to(&login, &endpoint).await?;
+            while session.rows(CONTEXT, &format!("SELECT WHERE {is_blocking}")).await?.is_empty() {
+                sleep(WATCH_INTERVAL).await;
+            }
+            tracing::info!("a session is waiting for a lock on the outbox; starting again after it");
+            watch_flag.store(true, Ordering::Release);
+            let end = format!("SELECT CASE WHEN {is_blocking} THEN pg_terminate_backend({pid}) END");
+            session.rows(CONTEXT, &end).await.map(drop)
+        });
+        Ok(BlockingWatch { has_ended, _task: task })
     }
 
     /// Returns all rows of the only cursor, and closes it. This is for a result of moderate size, which the server may
