@@ -1,6 +1,7 @@
 //! A migration of the outbox does not wait for a job that reads it, and the job loses and repeats nothing.
 
 use anyhow::{Context, Result, ensure};
+use tokio_postgres::Client;
 use waljet_integration::{LIMIT, commit_singly, nap, newest, oldest, run_cli, sql_on, stored, until_true};
 use waljet_testbed::{Program, Rig, connect, large_transaction, wait_for};
 
@@ -77,31 +78,61 @@ async fn a_migration_does_not_wait_for_a_repair() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backfill_that_is_still_reading_makes_way_for_a_migration_and_ends_where_its_slot_begins() -> Result<()> {
-    // This function stops the read of the rows while it has its lock.
-    const GATE: &str = "CREATE FUNCTION gate() RETURNS boolean LANGUAGE sql AS $$ SELECT CASE
-        WHEN current_query() LIKE 'STEP' THEN pg_advisory_xact_lock_shared(7) IS NOT NULL ELSE true END $$";
-    const READ: &str = "%payload%ORDER BY%";
-    const DROP_COLUMN: &str = "SET lock_timeout = '20s'; ALTER TABLE outbox DROP unused";
-    // The last two steps check the condition, and record the rows that it excludes.
-    for (step, migration) in
-        [(READ, MIGRATION), (READ, DROP_COLUMN), ("%count%", MIGRATION), ("%FROM earlier%", MIGRATION)]
-    {
-        let gate = GATE.replace("STEP", step);
-        let rig = newest().await?;
-        let table = run_cli(&rig, &["schema", "outbox"]).await?.out;
-        sql_on(&rig, &format!("{table}; ALTER TABLE outbox ADD unused text; {gate}")).await?;
-        let client = connect(&rig.postgres.url()).await?;
-        commit_singly(&client, 50).await?;
-        client.batch_execute("SELECT pg_advisory_lock(7)").await?;
-        let job = start(&rig, &["init", "--backfill", "--where", "public.gate()"])?;
-        until_true(&rig, "EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = 7 AND NOT granted)")
-            .await?;
-        commit_singly(&client, 10).await?;
-        sql_on(&rig, migration).await?;
-        commit_singly(&client, 10).await?;
-        client.batch_execute("SELECT pg_advisory_unlock(7)").await?;
+    for migration in [MIGRATION, "SET lock_timeout = '20s'; ALTER TABLE outbox DROP unused"] {
+        let (rig, client) = before_backfill().await?;
+        let gate = connect(&rig.postgres.url()).await?;
+        // The new slot waits for this transaction, so the job can be stopped just before it reads the rows.
+        gate.batch_execute("BEGIN; SELECT pg_current_xact_id()").await?;
+        let job = start(&rig, &["init", "--backfill", "--where", "true"])?;
+        until_true(&rig, "EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'transactionid')").await?;
+        job.signal(libc::SIGSTOP)?;
+        gate.batch_execute("COMMIT").await?;
+        until_true(&rig, "EXISTS (SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn IS NOT NULL)").await?;
+        // The read locks the outbox, and then waits for the record of the rows that the condition excludes.
+        gate.batch_execute("BEGIN; LOCK waljet.earlier_rows").await?;
+        job.signal(libc::SIGCONT)?;
+        migrate_while_stuck(&rig, &client, migration).await?;
+        gate.batch_execute("COMMIT").await?;
         ends_well(job).await?;
-        slot_continues(rig).await.with_context(|| format!("{step}: {migration}"))?;
+        slot_continues(rig).await.context(migration)?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_scans_for_the_condition_of_a_backfill_make_way_for_a_migration() -> Result<()> {
+    // The first step checks the condition, and the second records the rows that it excludes.
+    for step in ["%count%", "%FROM earlier%"] {
+        let (rig, client) = before_backfill().await?;
+        let gate = format!(
+            "CREATE FUNCTION gate() RETURNS boolean LANGUAGE sql AS $$ SELECT CASE WHEN current_query() LIKE '{step}'
+             THEN pg_advisory_xact_lock_shared(7) IS NOT NULL ELSE true END $$; SELECT pg_advisory_lock(7)"
+        );
+        client.batch_execute(&gate).await?;
+        let job = start(&rig, &["init", "--backfill", "--where", "public.gate()"])?;
+        migrate_while_stuck(&rig, &client, MIGRATION).await?;
+        client.batch_execute("SELECT pg_advisory_unlock(7)").await?;
+        ends_well(job).await?;
+        slot_continues(rig).await.context(step)?;
+    }
+    Ok(())
+}
+
+async fn before_backfill() -> Result<(Rig, Client)> {
+    let rig = newest().await?;
+    let table = run_cli(&rig, &["schema", "outbox"]).await?.out;
+    sql_on(&rig, &format!("{table}; ALTER TABLE outbox ADD unused text")).await?;
+    let client = connect(&rig.postgres.url()).await?;
+    commit_singly(&client, 50).await?;
+    Ok((rig, client))
+}
+
+/// Migrates once a session has a lock on the outbox and waits for another one. Events are committed before and after.
+async fn migrate_while_stuck(rig: &Rig, client: &Client, migration: &str) -> Result<()> {
+    let is_stuck = "EXISTS (SELECT FROM pg_locks held JOIN pg_locks wanted USING (pid)
+        WHERE held.relation = 'outbox'::regclass AND held.granted AND NOT wanted.granted)";
+    until_true(rig, is_stuck).await?;
+    commit_singly(client, 10).await?;
+    sql_on(rig, migration).await?;
+    commit_singly(client, 10).await
 }

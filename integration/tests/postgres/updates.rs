@@ -107,7 +107,9 @@ async fn live_messages_equal_their_replays(mut rig: Rig, init: &[&str], schema: 
 
     succeeds(&rig, &["replay", "--from", "wal", "--from-lsn", &start, "--yes"]).await?;
     ensure!(contents(&rig, live.len()).await? == live, "the replay from the WAL differs");
-    succeeds(&rig, &["replay", "--from", "table", "--since", "1h", "--yes"]).await?;
+    // The exit code is 3 if rows were deleted.
+    let replay = run_cli(&rig, &["replay", "--from", "table", "--since", "1h", "--yes"]).await?;
+    ensure!(matches!(replay.code, 0 | 3), "{}{}", replay.out, replay.err);
     let copies = contents(&rig, 2 * live.len()).await?;
     until_true(&rig, &format!("(SELECT count(*) FROM outbox) = {}", copies.len())).await?;
     for (id, copy) in copies {
