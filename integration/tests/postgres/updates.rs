@@ -230,7 +230,10 @@ async fn init_follows_the_replica_identity_in_its_own_publication_without_a_catc
     rig.up().await?;
     sql_on(&rig, &format!("INSERT INTO outbox (payload) VALUES ('first'); {ADD_KEY}")).await?;
     stored(&rig, 1).await?;
-    rig.init().await?;
+    for command in ["init", "check"] {
+        let output = run_cli(&rig, &[command]).await?;
+        ensure!(output.code == 0 && (output.out + &output.err).contains("does not publish updates"), "{command}");
+    }
     ensure!(!sends_updates(&rig).await?, "the publication of a running relay was changed");
 
     rig.relay()?.terminate(LIMIT)?;

@@ -10,7 +10,7 @@ use waljet_fault::{Check, Fault};
 use self::child_tables::ChildTables;
 use crate::options::SourceOptions;
 use crate::setup::managed::has_patroni;
-use crate::setup::{polling, slot};
+use crate::setup::{polling, published_updates, slot};
 
 /// What `init`, `check` and `status` report.
 #[derive(Debug, Default)]
@@ -41,6 +41,7 @@ pub fn read(options: &SourceOptions) -> BoxFuture<'_, Result<Risks, Fault>> {
             if has_patroni(&control).await? {
                 risks.remarks.push(patroni::check(&control, options, slot.as_ref(), has_patroni_copy));
             }
+            risks.remarks.extend(published_updates::postponed(&control, options).await?);
             for children in ChildTables::read(&control, options).await? {
                 let list =
                     if children.have_rows || children.are_routed { &mut risks.problems } else { &mut risks.remarks };
