@@ -138,12 +138,14 @@ async fn a_live_message_has_the_same_bytes_as_its_replay_whatever_its_transactio
 async fn a_row_that_is_updated_after_its_event_has_left_becomes_a_dead_letter_also_after_a_restart() -> Result<()> {
     const EVENTS: u64 = 6_000;
     let mut rig = newest().await?;
+    rig.set_raw("route.rules", "[{ aggregate_type = 'noise', drop = true }]")?;
     rig.up().await?;
     // The relay is killed while the stream has only the beginning of the transaction.
     crate::catch_up::room_for(&rig, Some(100)).await?;
     let sql = format!(
-        "{INSERT} SELECT 'order', n, 'made', '0' FROM generate_series(1, {EVENTS}) n;
-         UPDATE outbox SET payload = '1' WHERE seq IN (1, {EVENTS}); UPDATE outbox SET payload = '2' WHERE seq = 1"
+        "{INSERT} SELECT CASE n WHEN 0 THEN 'noise' ELSE 'order' END, n, 'made', '0' FROM generate_series(0, {EVENTS}) n;
+         UPDATE outbox SET payload = '1' WHERE aggregate_id IN ('0', '1', '{EVENTS}');
+         UPDATE outbox SET payload = '2' WHERE aggregate_id = '1'"
     );
     sql_on(&rig, &sql).await?;
     stored(&rig, 100).await?;
@@ -162,7 +164,7 @@ async fn a_row_that_is_updated_after_its_event_has_left_becomes_a_dead_letter_al
     // The hint's repair.
     let id: String = {
         let client = connect(&rig.postgres.url()).await?;
-        client.query_one("SELECT id::text FROM outbox WHERE seq = 1", &[]).await?.get(0)
+        client.query_one("SELECT id::text FROM outbox WHERE aggregate_id = '1'", &[]).await?.get(0)
     };
     succeeds(&rig, &["replay", "--id", &id, "--yes"]).await?;
     ensure!(messages(&rig).await?.pop().context("a copy")?.payload == "2");

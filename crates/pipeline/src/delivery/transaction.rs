@@ -312,11 +312,18 @@ impl Assembler {
         }
         let (index, origin) = (known.origin, &self.composer.origins[known.origin]);
         let lacks_values = row.iter().any(|value| value == ColumnValue::UnchangedToast);
-        let packed = match known.mapping.as_ref().map(|mapping| mapping.pack(origin, row)) {
-            Ok((packed, error)) if error.is_none() || !lacks_values => packed,
-            // Keep only the id. Otherwise a retry would publish NULL for a value that the server has omitted.
-            _ => Mapping::incomplete(origin, known.id_column, row),
+        let incomplete = Mapping::incomplete(origin, known.id_column, row);
+        let (packed, is_incomplete) = match known.mapping.as_ref().map(|mapping| mapping.pack(origin, row)) {
+            Ok((packed, error)) => (packed, error.is_some() && lacks_values),
+            Err(_) => (incomplete.clone(), true),
         };
+        // A row that a rule drops is no event, whatever its values are.
+        if let Ok(ComposeOutcome::Dropped(_)) = self.composer.compose(&packed, position, commit_time, SubjectBy::Route)
+        {
+            return Ok(AssemblerStep::Ignored(Operation::Update));
+        }
+        // Keep only the id. Otherwise a retry would publish NULL for a value that the server has omitted.
+        let packed = if is_incomplete { incomplete } else { packed };
         Ok(self.compose_event(index, (packed, Some(EventError::UpdatedLate)), None, (position, commit_time)))
     }
 
