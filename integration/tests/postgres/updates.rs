@@ -16,6 +16,7 @@ const INSERT: &str = "INSERT INTO outbox (aggregate_type, aggregate_id, event_ty
 /// A value that PostgreSQL stores out of line, and omits from an update that does not change it.
 const LONG: &str =
     "(SELECT jsonb_build_object('long', string_agg(md5(random()::text), '')) FROM generate_series(1, 300))";
+const PARTITION: &str = "CREATE TABLE older PARTITION OF outbox FOR VALUES FROM (MINVALUE) TO ('2001-01-01')";
 const SENDS_UPDATES: &str = "SELECT pubupdate FROM pg_publication WHERE pubname = 'waljet'";
 const DEBEZIUM: &str =
     "aggregatetype text DEFAULT 'a', aggregateid text DEFAULT '1', type text DEFAULT 'e', payload text";
@@ -55,7 +56,7 @@ fn random_transaction(random: &mut Rng) -> String {
     for _ in 0..random.usize(1..25) {
         let (n, own) = (random.u32(..1000), format!("xid = pg_current_xact_id() AND seq % 3 <> {}", random.u8(..4)));
         let payload = if random.u8(..3) == 0 { LONG.to_owned() } else { format!("'{{\"n\": {n}}}'::jsonb") };
-        sql.push(match random.u8(..14) {
+        sql.push(match random.u8(..15) {
             0..=3 => format!("{INSERT} SELECT 'order', n, 'made', {payload} FROM generate_series(0, {}) n", n % 3),
             4 | 5 => format!("UPDATE outbox SET payload = {payload} WHERE {own}"),
             6 => format!("UPDATE outbox SET event_type = 'e{n}', headers = '{{\"n\": \"{n}\"}}' WHERE {own}"),
@@ -66,6 +67,8 @@ fn random_transaction(random: &mut Rng) -> String {
                 "WITH gone AS (DELETE FROM outbox WHERE {own} AND seq % 2 = 0 RETURNING id, payload) \
                  INSERT INTO deleted TABLE gone"
             ),
+            // In the partitioned table, this moves the rows.
+            13 => format!("UPDATE outbox SET created_at = '2000-06-01', event_type = 'moved{n}' WHERE {own}"),
             11 | 12 if savepoints > 0 => {
                 savepoints -= 1;
                 if random.bool() { "RELEASE s" } else { "ROLLBACK TO s; RELEASE s" }.to_owned()
@@ -108,7 +111,7 @@ async fn live_messages_equal_their_replays(mut rig: Rig, init: &[&str], schema: 
     succeeds(&rig, &["replay", "--from", "wal", "--from-lsn", &start, "--yes"]).await?;
     ensure!(contents(&rig, live.len()).await? == live, "the replay from the WAL differs");
     // The exit code is 3 if rows were deleted.
-    let replay = run_cli(&rig, &["replay", "--from", "table", "--since", "1h", "--yes"]).await?;
+    let replay = run_cli(&rig, &["replay", "--from", "table", "--since", "2000-01-01T00:00:00Z", "--yes"]).await?;
     ensure!(matches!(replay.code, 0 | 3), "{}{}", replay.out, replay.err);
     let copies = contents(&rig, 2 * live.len()).await?;
     until_true(&rig, &format!("(SELECT count(*) FROM outbox) = {}", copies.len())).await?;
@@ -125,7 +128,7 @@ async fn a_live_message_has_the_same_bytes_as_its_replay_whatever_its_transactio
     let streaming = rig(|options| settings(options, &[("logical_decoding_work_mem", "64kB")])).await?;
     for (rig, init, schema) in [
         (streaming, &["init"][..], ""),
-        (oldest().await?, &["init", "--partitioned"], ""),
+        (oldest().await?, &["init", "--partitioned"], PARTITION),
         (newest().await?, &["init"], "ALTER TABLE outbox REPLICA IDENTITY FULL"),
     ] {
         let result = Box::pin(live_messages_equal_their_replays(rig, init, schema, random)).await;

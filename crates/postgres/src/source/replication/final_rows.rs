@@ -5,6 +5,9 @@
 //! read. An update of a held row replaces its values. Every change keeps its place, so that the positions of events do
 //! not depend on this module. Nothing is hashed or copied until an update arrives.
 //!
+//! An update that moves a row to another partition arrives as a second insert. That is applied to a held row, too, if
+//! the table has a column from a sequence.
+//!
 //! A transaction that exceeds [`WHOLE`] is released while it is read, except for its [`TAIL`]. An update of a row that
 //! was already released becomes a [`SourceChange::LateUpdate`].
 //!
@@ -53,6 +56,8 @@ const MAX_UNUSED_BYTES: usize = 1024 * 1024;
 pub(crate) struct FinalRows {
     /// The key of each table; `None` for one that is not an outbox table.
     tables: BTreeMap<Oid, Option<Arc<RowKey>>>,
+    /// For each partitioned table, the last transaction that has inserted rows, and its highest [`RowKey::serial`].
+    highest: BTreeMap<Oid, (u32, i64)>,
     queue: VecDeque<Queued>,
     /// The number of the first change in the queue.
     front: usize,
@@ -119,7 +124,12 @@ impl FinalRows {
     #[inline]
     pub(crate) fn push(&mut self, wal_end: Lsn, size: usize, change: SourceChange) -> Option<Frame> {
         let weight = match &change {
-            SourceChange::Insert { table, row } if matches!(self.tables.get(table), Some(Some(_))) => row.data().len(),
+            &SourceChange::Insert { table, ref row } if matches!(self.tables.get(&table), Some(Some(_))) => {
+                if self.repeats_serial(table, row) && self.apply_move(table, row) {
+                    return self.push(wal_end, size, SourceChange::Update { table });
+                }
+                row.data().len()
+            }
             SourceChange::Begin { xid: Xid(xid), .. } => {
                 self.open = OpenTransaction { xid: *xid, ..OpenTransaction::default() };
                 return Some(Frame::Change { wal_end, size, change });
@@ -163,6 +173,34 @@ impl FinalRows {
             }
         }
         self.push(wal_end, size, change)
+    }
+
+    /// Returns whether the transaction may have inserted this row of a partitioned table before.
+    #[inline]
+    fn repeats_serial(&mut self, table: Oid, row: &Tuple) -> bool {
+        let Some(serial) = self.tables.get(&table).and_then(|key| key.as_ref()?.serial(row)) else { return false };
+        let (xid, highest) = self.highest.entry(table).or_default();
+        let is_repeated = *xid == self.open.xid && serial <= *highest;
+        if !is_repeated {
+            (*xid, *highest) = (self.open.xid, serial);
+        }
+        is_repeated
+    }
+
+    /// Applies an insert to the held row that has moved. Returns `false` if there is none.
+    #[cold]
+    fn apply_move(&mut self, table: Oid, new: &Tuple) -> bool {
+        let Some(Some(key)) = self.tables.get(&table).cloned() else { return false };
+        let moved = self.queue.iter().enumerate().rev().find_map(|(index, queued)| {
+            let (_, row) = row_of(&queued.change).filter(|(of, row)| *of == table && key.has_moved(row, new))?;
+            Some((key.hash(row), self.front + index))
+        });
+        let Some((hash, number)) = moved else { return false };
+        self.open.unused += new.data().len();
+        self.index_rows();
+        self.open.index.remove(&(hash, number));
+        self.apply(number, &key, new);
+        true
     }
 
     fn is_unrelated(&self, change: &SourceChange) -> bool {

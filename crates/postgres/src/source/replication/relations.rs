@@ -35,6 +35,8 @@ pub(crate) struct Relations {
 struct OutboxRelation {
     /// The configured schema and name.
     name: String,
+    /// An identity or `serial` column, if the table is partitioned.
+    serial: Option<String>,
     /// The configured column with the event id.
     id: String,
     /// `None` if the table does not exist.
@@ -68,6 +70,9 @@ impl Relations {
              ELSE pg_current_wal_insert_lsn() END AS at; \
              WITH t(number, oid) AS ({tables}) SELECT t.number, c.oid, c.relkind = 'p' AS partitioned, \
              a.attname, a.atttypid, a.attisdropped, a.attgenerated <> '' AS generated, \
+             c.relkind = 'p' AND EXISTS (SELECT FROM pg_depend d JOIN pg_sequence s ON s.seqrelid = d.objid \
+               WHERE d.classid = 'pg_class'::regclass AND d.refclassid = d.classid AND d.refobjid = c.oid \
+               AND d.refobjsubid = a.attnum) AS is_serial, \
              EXISTS (SELECT FROM pg_publication WHERE pubname = {publication} AND pubdelete) AS deletes \
              FROM t JOIN pg_class c ON c.oid = t.oid LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 \
              ORDER BY t.number, a.attnum; \
@@ -101,6 +106,9 @@ impl Relations {
                 (true, true) => Moves::Whole,
                 (true, false) => Moves::AsInsert,
             };
+            if flag(&row, "is_serial") {
+                table.serial = Some(text(&row, "attname").to_owned());
+            }
             table.attributes.extend(oid("atttypid").map(|type_oid| Attribute {
                 name: (!flag(&row, "attisdropped")).then(|| text(&row, "attname").to_owned()),
                 type_oid,
@@ -167,8 +175,11 @@ impl Relations {
     /// Returns what identifies the rows of a relation with this layout; `None` unless it belongs to an outbox table.
     pub(crate) fn row_key(&self, relation: &Relation, layout: &TableLayout) -> Option<RowKey> {
         let table = self.tables.iter().find(|table| layout.outbox.as_ref() == Some(&table.name))?;
-        let is_id = |column: &ColumnLayout| column.name == table.id || column.now.as_ref() == Some(&table.id);
-        Some(RowKey::new(relation, layout.columns.iter().position(is_id), table.moves != Moves::Never))
+        let find = |name: &String| {
+            layout.columns.iter().position(|column| column.name == *name || column.now.as_ref() == Some(name))
+        };
+        let key = RowKey::new(relation, find(&table.id), table.moves != Moves::Never);
+        Some(key.with_serial(find(&table.id).zip(table.serial.as_ref().and_then(find))))
     }
 
     /// Returns the columns of a relation, and the outbox table that it belongs to. `commit_lsn` is the position of the

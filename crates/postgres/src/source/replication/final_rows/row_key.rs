@@ -16,6 +16,8 @@ pub(crate) struct RowKey {
     columns: Vec<usize>,
     /// The column that probably has the transaction that wrote the row.
     xid: Option<usize>,
+    /// In a partitioned table, the columns with the event id and with a value from a sequence.
+    serial: Option<(usize, usize)>,
 }
 
 impl RowKey {
@@ -30,7 +32,24 @@ impl RowKey {
         }
         let xid = relation.columns.iter().position(|column| column.type_oid == XID8);
         let layout = relation.columns.iter().map(|column| (column.name.to_vec(), column.type_oid)).collect();
-        Self { table: relation.oid, layout, columns, xid }
+        Self { table: relation.oid, layout, columns, xid, serial: None }
+    }
+
+    /// Sets the columns with the event id and with a value from a sequence.
+    pub(crate) fn with_serial(self, serial: Option<(usize, usize)>) -> Self {
+        Self { serial, ..self }
+    }
+
+    /// Returns the row's value from the sequence. Within one transaction, each new row has a higher one.
+    #[inline]
+    pub(super) fn serial(&self, row: &Tuple) -> Option<i64> {
+        std::str::from_utf8(row.get(self.serial?.1)?.as_text()?).ok()?.parse().ok()
+    }
+
+    /// Returns whether two inserted rows are one that has moved to another partition. The id alone does not show that,
+    /// because two events may have the same by mistake.
+    pub(super) fn has_moved(&self, one: &Tuple, other: &Tuple) -> bool {
+        self.serial.is_some_and(|(id, serial)| one.get(serial) == other.get(serial) && one.get(id) == other.get(id))
     }
 
     /// Returns the tuple that has the key from before an update. The server sends an old one only if the key may have

@@ -158,3 +158,12 @@ fn an_update_after_the_table_was_altered_is_late() {
     transaction.take(None);
     assert_eq!(transaction.update("a,3,new").commit(), "a,2 U late:a,3,new");
 }
+
+#[test]
+fn a_row_that_moves_to_another_partition_stays_one_event() {
+    let mut transaction = Transaction::begin(key(ReplicaIdentity::Default, &[25, 25, 20]).with_serial(Some((0, 2))));
+    transaction.insert("a,1,5").insert("b,1,6").insert("a,2,5").update("a,3,5");
+    // Another event with the same id, and an older row.
+    transaction.insert("a,4,7").insert("c,1,1");
+    assert_eq!(transaction.commit(), "a,3,5 b,1,6 U U a,4,7 c,1,1");
+}
