@@ -488,8 +488,8 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 17 THEN RETURN; END IF;
-IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part consumers of schema waljet has version %s, but needs version 17, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
+IF installed >= 18 THEN RETURN; END IF;
+IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part consumers of schema waljet has version %s, but needs version 18, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 IF installed BETWEEN 7 AND 16 THEN EXECUTE $sql$
 SELECT pg_advisory_xact_lock(1463897418, id) FROM waljet.consumer
@@ -674,7 +674,9 @@ CREATE TABLE waljet.consumer_declaration (
     bound_role        text,
 
     former_types      jsonb            NOT NULL DEFAULT '[]',
-    recorded_since    timestamptz      DEFAULT now()
+    recorded_since    timestamptz      DEFAULT now(),
+
+    pause_notes       jsonb            NOT NULL DEFAULT '{}'
 );
 COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
 COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
@@ -685,6 +687,7 @@ COMMENT ON COLUMN waljet.consumer_declaration.stream IS 'The stream that its wor
 COMMENT ON COLUMN waljet.consumer_declaration.bound_role IS 'Only this role and its members may work for the consumer. NULL: every role of a worker.';
 COMMENT ON COLUMN waljet.consumer_declaration.former_types IS 'The types that were dropped, each with the events that it has covered.';
 COMMENT ON COLUMN waljet.consumer_declaration.recorded_since IS 'Types that were dropped before this time are unknown. NULL: all are known.';
+COMMENT ON COLUMN waljet.consumer_declaration.pause_notes IS 'For each of paused_types that was paused on the status page: by whom, when and why.';
 
 CREATE TABLE waljet.consumer_type (
     name               text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
@@ -1698,7 +1701,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 17, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 18, '0.7.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -2241,6 +2244,26 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 18 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer_declaration ADD COLUMN IF NOT EXISTS pause_notes jsonb NOT NULL DEFAULT '{}';
+COMMENT ON COLUMN waljet.consumer_declaration.pause_notes IS 'For each of paused_types that was paused on the status page: by whom, when and why.';
+-- The roles that watch consumers may read some columns.
+DO $$
+DECLARE
+    watcher text;
+BEGIN
+    FOR watcher IN
+        SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_attribute c, aclexplode(c.attacl) a
+        WHERE c.attrelid = 'waljet.consumer_declaration'::regclass AND c.attname = 'paused_types'
+            AND a.privilege_type = 'SELECT'
+    LOOP
+        EXECUTE format('GRANT SELECT (pause_notes) ON waljet.consumer_declaration TO %s', watcher);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
 FOR revocation IN
@@ -2282,17 +2305,17 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 10 THEN RETURN; END IF;
-IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part webhooks of schema waljet has version %s, but needs version 10, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
+IF installed >= 11 THEN RETURN; END IF;
+IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part webhooks of schema waljet has version %s, but needs version 11, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
     revocation text;
 BEGIN
 -- Part webhooks: the targets, and what the deliverer knows about each.
 --
--- A service writes waljet.target, and reads the views waljet.target_status and waljet.target_delivery. All other tables
--- belong to `waljet deliver`. They have no foreign keys: a long transaction of the service must not block the
--- deliverer.
+-- A service writes waljet.target and waljet.public_event_type, and reads the views waljet.target_status and
+-- waljet.target_delivery. All other tables belong to `waljet deliver`. They have no foreign keys: a long transaction of
+-- the service must not block the deliverer.
 
 IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
 
@@ -2342,7 +2365,11 @@ CREATE TABLE waljet.target (
     created_xmin     bigint,
 
     -- Encrypted with the master key and bound to the target's id. Only waljet can make a value that it accepts.
-    credentials      text
+    credentials      text,
+
+    private_types    boolean     NOT NULL DEFAULT false,  -- it also gets types that are not in waljet.public_event_type
+    all_tenants      boolean     NOT NULL DEFAULT false,  -- if false, a NULL in tenant_id means events without a tenant
+    pause_note       text  -- who has paused it on the status page, when and why
 );
 
 -- Who delivers, and up to where the stream was read. One row.
@@ -2376,22 +2403,24 @@ CREATE TABLE waljet.delivery (
 CREATE UNIQUE INDEX delivery_has_one_row ON waljet.delivery ((true));
 
 CREATE TABLE waljet.target_state (
-    target            bigint      PRIMARY KEY,
-    behind            jsonb,  -- its own position, if it has events at or before the head that have no row
-    filter            bigint      NOT NULL,
-    blocked           boolean     NOT NULL,
-    expired           bigint      NOT NULL,
-    delivered         bigint      NOT NULL,
-    failed            bigint      NOT NULL,
-    failures_in_a_row bigint      NOT NULL,
-    probes            bigint      NOT NULL,
-    failing_since     timestamptz,
-    not_before        timestamptz NOT NULL,
-    last_success_at   timestamptz,
-    last_failure_at   timestamptz,
-    last_reason       text,
-    last_status       integer,
-    pause_cause       text
+    target              bigint      PRIMARY KEY,
+    behind              jsonb,  -- its own position, if it has events at or before the head that have no row
+    filter              bigint      NOT NULL,
+    blocked             boolean     NOT NULL,
+    expired             bigint      NOT NULL,
+    delivered           bigint      NOT NULL,
+    failed              bigint      NOT NULL,
+    failures_in_a_row   bigint      NOT NULL,
+    probes              bigint      NOT NULL,
+    failing_since       timestamptz,
+    not_before          timestamptz NOT NULL,
+    last_success_at     timestamptz,
+    last_failure_at     timestamptz,
+    last_reason         text,
+    last_status         integer,
+    pause_cause         text,
+
+    passed_over_tenants boolean     NOT NULL DEFAULT false  -- it has missed an event only for lack of a tenant
 ) WITH (fillfactor = 50);
 
 -- Events that are being sent, have failed, or wait for an earlier one of their aggregate. Texts are ASCII, as in the message's headers.
@@ -2481,6 +2510,15 @@ CREATE TABLE waljet.target_attempt (
 );
 COMMENT ON TABLE waljet.target_attempt IS 'The last requests to each target, if waljet serve uses its built-in NATS server.';
 
+-- The event types that targets may get. A pattern that matches nothing would end their wait, and drop their events.
+CREATE TABLE waljet.public_event_type (
+    pattern text PRIMARY KEY
+        CONSTRAINT pattern_is_one_type_and_its_only_wildcard_is_a_star CHECK (
+            length(pattern) BETWEEN 1 AND 1000
+            AND pattern COLLATE "C" !~ '[[:cntrl:],;|{}]|^[ .]| $|^[^.]*[.]$|(^|[.])[>#%]([.]|$)')
+);
+COMMENT ON TABLE waljet.public_event_type IS 'The event types that webhook targets may get, such as order.*.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.target DISABLE ROW LEVEL SECURITY;
@@ -2491,6 +2529,7 @@ ALTER TABLE waljet.target_recent DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_change DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_attempt DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.public_event_type DISABLE ROW LEVEL SECURITY;
 $sql$; END IF;
 
 EXECUTE $sql$
@@ -2790,8 +2829,53 @@ BEGIN
     RETURN NEW;
 END $$;
 
+-- Tells the deliverer to read the public types again. No target has the id 0.
+CREATE OR REPLACE FUNCTION waljet.announce_public_types() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF NOT waljet.is_subscribed('waljet.target_change') THEN
+        INSERT INTO waljet.target_change (target, kind) VALUES (0, 'row');
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Keeps release 0.7.0 away from the first restricted target, to which it would send everything.
+--
+-- That release looks for the mark only when it connects. It connects again when it reads a change of a target that does
+-- not exist, so such a change precedes the target's own.
+CREATE OR REPLACE FUNCTION waljet.mark_restricted_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF to_regprocedure('waljet.webhooks_uses_restricted_targets()') IS NULL THEN
+        BEGIN
+            CREATE FUNCTION waljet.webhooks_uses_restricted_targets() RETURNS text LANGUAGE sql AS 'SELECT ''0.8.0''';
+        EXCEPTION WHEN unique_violation OR duplicate_function THEN
+            -- Another transaction was first.
+            RETURN NEW;
+        END;
+        IF NOT waljet.is_subscribed('waljet.target_change') THEN
+            INSERT INTO waljet.target_change (target, kind) VALUES (0, 'row');
+        END IF;
+    END IF;
+    RETURN NEW;
+END $$;
+
+-- A note belongs to one pause.
+CREATE OR REPLACE FUNCTION waljet.forget_target_pause() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    NEW.pause_note := NULL;
+    RETURN NEW;
+END $$;
+
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 11, '0.7.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -2802,6 +2886,8 @@ IF installed = 0 THEN EXECUTE $sql$
 
 CREATE TRIGGER announce AFTER INSERT OR UPDATE OR DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.announce_target();
 CREATE TRIGGER announce_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.announce_target();
+CREATE TRIGGER announce_types AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON waljet.public_event_type
+    EXECUTE FUNCTION waljet.announce_public_types();
 CREATE TRIGGER authorize BEFORE INSERT OR UPDATE OR DELETE ON waljet.target
     FOR EACH ROW EXECUTE FUNCTION waljet.authorize_target();
 CREATE TRIGGER authorize_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.authorize_target();
@@ -2810,8 +2896,13 @@ CREATE TRIGGER carry_over BEFORE INSERT OR UPDATE ON waljet.target
 CREATE TRIGGER check_values BEFORE INSERT OR UPDATE ON waljet.target
     FOR EACH ROW EXECUTE FUNCTION waljet.check_target();
 CREATE TRIGGER complete BEFORE INSERT OR UPDATE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.complete_target();
+CREATE TRIGGER forget_pause BEFORE UPDATE ON waljet.target
+    FOR EACH ROW WHEN (NOT NEW.paused AND NEW.pause_note IS NOT NULL) EXECUTE FUNCTION waljet.forget_target_pause();
 CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
+CREATE TRIGGER mark_restricted BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW WHEN (NOT NEW.configured AND NOT (NEW.private_types AND (NEW.all_tenants OR NEW.tenant_id IS NOT NULL)))
+    EXECUTE FUNCTION waljet.mark_restricted_target();
 CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
 CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
 CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
@@ -2820,6 +2911,8 @@ CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
 ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER complete, ENABLE ALWAYS TRIGGER announce, ENABLE ALWAYS TRIGGER announce_all;
 ALTER TABLE waljet.target
     ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
+ALTER TABLE waljet.public_event_type ENABLE ALWAYS TRIGGER announce_types;
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER mark_restricted;
 $sql$; END IF;
 
 EXECUTE $sql$
@@ -2874,6 +2967,8 @@ GRANT EXECUTE ON FUNCTION waljet.target_is_visible(text), waljet.is_subscribed(r
 REVOKE ALL ON FUNCTION waljet.remember_target(), waljet.carry_over_target(), waljet.resume_target(),
     waljet.mark_target_commit() FROM PUBLIC;
 REVOKE ALL ON FUNCTION waljet.check_target() FROM PUBLIC;
+REVOKE ALL ON FUNCTION waljet.announce_public_types(), waljet.mark_restricted_target(), waljet.forget_target_pause()
+    FROM PUBLIC;
 $sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -2883,8 +2978,9 @@ IF installed = 0 THEN EXECUTE $sql$
 -- with more privileges has created these objects, they go to the owner of the schema.
 DO $$
 DECLARE
-    names constant name[] := '{announce_target, authorize_target, carry_over_target, check_target,
-        complete_target, delivery, is_subscribed, mark_target_commit,
+    names constant name[] := '{announce_public_types, announce_target, authorize_target, carry_over_target,
+        check_target, complete_target, delivery, forget_target_pause,
+        is_subscribed, mark_restricted_target, mark_target_commit, public_event_type,
         remember_target, resume_target, target, target_attempt,
         target_change, target_delivery, target_event, target_id,
         target_is_visible, target_recent, target_removed, target_state,
@@ -3080,6 +3176,72 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 11 THEN EXECUTE $sql$
+ALTER TABLE waljet.target
+    ADD COLUMN private_types boolean NOT NULL DEFAULT true,  -- it also gets types that are not in waljet.public_event_type
+    ADD COLUMN all_tenants boolean NOT NULL DEFAULT true,  -- if false, a NULL in tenant_id means events without a tenant
+    ADD COLUMN pause_note text;
+-- This changes nothing that a target gets, and on a logical subscriber an announcement would take the publisher's number.
+DO $$
+BEGIN
+    EXECUTE 'ALTER TABLE waljet.target DISABLE TRIGGER announce';
+    UPDATE waljet.target SET all_tenants = false WHERE tenant_id IS NOT NULL;
+    EXECUTE 'ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER announce';
+END
+$$;
+ALTER TABLE waljet.target ALTER COLUMN private_types SET DEFAULT false, ALTER COLUMN all_tenants SET DEFAULT false;
+ALTER TABLE waljet.target_state
+    ADD COLUMN passed_over_tenants boolean NOT NULL DEFAULT false;
+-- The event types that targets may get. A pattern that matches nothing would end their wait, and drop their events.
+CREATE TABLE waljet.public_event_type (
+    pattern text PRIMARY KEY
+        CONSTRAINT pattern_is_one_type_and_its_only_wildcard_is_a_star CHECK (
+            length(pattern) BETWEEN 1 AND 1000
+            AND pattern COLLATE "C" !~ '[[:cntrl:],;|{}]|^[ .]| $|^[^.]*[.]$|(^|[.])[>#%]([.]|$)')
+);
+COMMENT ON TABLE waljet.public_event_type IS 'The event types that webhook targets may get, such as order.*.';
+ALTER TABLE waljet.public_event_type DISABLE ROW LEVEL SECURITY;
+CREATE TRIGGER announce_types AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON waljet.public_event_type
+    EXECUTE FUNCTION waljet.announce_public_types();
+CREATE TRIGGER forget_pause BEFORE UPDATE ON waljet.target
+    FOR EACH ROW WHEN (NOT NEW.paused AND NEW.pause_note IS NOT NULL) EXECUTE FUNCTION waljet.forget_target_pause();
+CREATE TRIGGER mark_restricted BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW WHEN (NOT NEW.configured AND NOT (NEW.private_types AND (NEW.all_tenants OR NEW.tenant_id IS NOT NULL)))
+    EXECUTE FUNCTION waljet.mark_restricted_target();
+ALTER TABLE waljet.public_event_type ENABLE ALWAYS TRIGGER announce_types;
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER mark_restricted;
+REVOKE ALL ON FUNCTION waljet.announce_public_types(), waljet.mark_restricted_target(), waljet.forget_target_pause()
+    FROM PUBLIC;
+-- The new objects get the owner of the others. Whoever reads the targets may read the list, and whoever adds targets
+-- may change it as far as they may change those.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.target'::regclass);
+    statement text;
+BEGIN
+    EXECUTE format('ALTER TABLE waljet.public_event_type OWNER TO %s', owner);
+    FOREACH statement IN ARRAY '{announce_public_types, mark_restricted_target, forget_target_pause}'::text[] LOOP
+        EXECUTE format('ALTER FUNCTION waljet.%s() OWNER TO %s', statement, owner);
+    END LOOP;
+    FOR statement IN
+        SELECT format('GRANT %s ON waljet.public_event_type TO %s', a.privilege_type,
+            coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC'))
+        FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.target'::regclass AND a.grantee <> c.relowner
+            AND (a.privilege_type = 'SELECT' OR a.privilege_type IN ('INSERT', 'UPDATE', 'DELETE') AND a.grantee IN (
+                SELECT grantee FROM aclexplode(c.relacl) WHERE privilege_type = 'INSERT' AND grantee <> 0))
+        UNION ALL
+        SELECT format('GRANT UPDATE (pause_note) ON waljet.target TO %s', a.grantee::regrole)
+        FROM pg_attribute, aclexplode(attacl) a
+        WHERE attrelid = 'waljet.target'::regclass AND attname = 'paused' AND a.privilege_type = 'UPDATE'
+            AND a.grantee <> 0
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
 FOR revocation IN
@@ -3121,9 +3283,9 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 5 THEN RETURN; END IF;
+IF installed >= 6 THEN RETURN; END IF;
 IF installed = 0 AND NOT coalesce(has_schema_privilege(to_regnamespace('waljet')::oid, 'CREATE'), has_database_privilege(current_database(), 'CREATE')) THEN RAISE WARNING 'part timers of schema waljet is left out; to add it, run waljet init as the owner of the schema'; RETURN; END IF;
-IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part timers of schema waljet has version %s, but needs version 5, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
+IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part timers of schema waljet has version %s, but needs version 6, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
     revocation text;
@@ -3203,7 +3365,8 @@ BEGIN
     -- Some drivers show only the message, so the command is not in the hint.
     IF NOT has_table_privilege('waljet.timer', 'DELETE') THEN
         RAISE insufficient_privilege USING MESSAGE = format(
-            'role %I may not use timers; let the owner of schema waljet run: waljet init --producer %1$I', current_user);
+            'role %I may not use timers; let the owner of schema waljet run: waljet init --timers --producer %1$I',
+            current_user);
     END IF;
     aggregate_type := split_part(type COLLATE "C", '.', 1);
     event_type := substr(type, length(aggregate_type) + 2);
@@ -3274,11 +3437,12 @@ END
 $$;
 
 -- Sets a timer, and returns the id of its event. There is one timer for each type, aggregate, key and tenant. If it
--- exists, it is replaced; with replace => false it stays, and its id is returned. In each case the caller holds the
--- timer, so it cannot fire before the caller's transaction has ended.
+-- exists, it is replaced. If its payload differs, that needs a key or replace => true. With replace => false it stays,
+-- and its id is returned. In each case the caller holds the timer, so it cannot fire before the caller's transaction has
+-- ended.
 CREATE OR REPLACE FUNCTION waljet.schedule(
     type text, aggregate_id text, due_at timestamptz, payload jsonb DEFAULT NULL,
-    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT NULL, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
     schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid
     LANGUAGE plpgsql VOLATILE
@@ -3346,7 +3510,7 @@ $$;
 -- a database that has an implicit cast to text.
 CREATE OR REPLACE FUNCTION waljet.schedule(
     type text, aggregate_id bigint, due_at timestamptz, payload jsonb DEFAULT NULL,
-    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT NULL, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
     schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid
     LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
@@ -3358,7 +3522,7 @@ CREATE OR REPLACE FUNCTION waljet.cancel(type text, aggregate_id bigint, key tex
 
 CREATE OR REPLACE FUNCTION waljet.schedule(
     type text, aggregate_id uuid, due_at timestamptz, payload jsonb DEFAULT NULL,
-    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT NULL, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
     schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid
     LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
@@ -3370,7 +3534,7 @@ CREATE OR REPLACE FUNCTION waljet.cancel(type text, aggregate_id uuid, key text 
 
 CREATE OR REPLACE FUNCTION waljet.schedule(
     type text, aggregate_id float8, due_at timestamptz, payload jsonb DEFAULT NULL,
-    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT NULL, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
     schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid
     LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
@@ -3502,12 +3666,12 @@ DECLARE
 BEGIN
     IF fault IS NOT NULL THEN
         RETURN fault;
-    ELSIF encode(convert_to(type, 'UTF8'), 'hex') COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
-        warning := 'its type begins or ends with a space';
     -- The start of a repeating timer only fixes its rhythm.
     ELSIF timer.every IS NULL AND timer.due_at > '1970-01-01 00:00+00' AND timer.due_at < '1971-01-01 00:00+00' THEN
-        warning := 'due_at is in 1970, like a delay or a number in the wrong unit, so it is due at once; expected a time '
-            'such as now() + interval ''1 day''';
+        RETURN 'due_at is in 1970, like a delay or a number in the wrong unit; expected a time such as now() + '
+            'interval ''1 day''';
+    ELSIF encode(convert_to(type, 'UTF8'), 'hex') COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+        warning := 'its type begins or ends with a space';
     ELSIF timer.due_at >= '10000-01-01 00:00+00' THEN
         warning := 'due_at is after the year 9999; to_timestamp takes seconds, not milliseconds';
     END IF;
@@ -3528,8 +3692,8 @@ BEGIN
 END
 $$;
 
--- Returns the tenant whose timer a call means, with '' for none. A call without a tenant means the timer without one,
--- or else the only timer that matches.
+-- Returns the tenant whose timer waljet.cancel means, with '' for none. A call without a tenant means the timer without
+-- one, or else the only timer that matches.
 CREATE OR REPLACE FUNCTION waljet.tenant_meant(timer waljet.timer) RETURNS text
     LANGUAGE plpgsql STABLE
     SET search_path = pg_catalog, pg_temp SET enable_seqscan = off
@@ -3554,7 +3718,7 @@ END
 $$;
 
 -- Stores the timer of waljet.schedule or waljet.schedule_every, and returns the id of its next event. For a repeating
--- timer, starts_at is the time that the caller has named, or NULL.
+-- timer, starts_at is the time that the caller has named, or NULL. replace is NULL if the caller has not chosen.
 --
 -- The libraries use two settings of the transaction, so that their statement also works with an older schema. They put
 -- the zone of starts_at into waljet.zone_of_start if their caller has named no other. They read waljet.schedule_warning
@@ -3572,7 +3736,7 @@ DECLARE
     named_start constant timestamptz := wanted.starts_at;
     warned constant text := coalesce(current_setting('waljet.timer_warnings', true), '');
     paused constant timestamptz := '9999-01-01 00:00+00';
-    tenant text COLLATE "C";
+    tenant constant text COLLATE "C" := coalesce(wanted.tenant_id, '');
     waiting waljet.timer;
     -- The wanted timer in the zone of its start.
     zoned waljet.timer;
@@ -3582,7 +3746,6 @@ BEGIN
     IF fault IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = format('timer %s cannot be set: %s', type, fault);
     END IF;
-    tenant := waljet.tenant_meant(wanted);
     -- The loop runs again if another transaction has set the timer between its query and its insert.
     LOOP
         SELECT * INTO waiting FROM waljet.timer t
@@ -3605,7 +3768,6 @@ BEGIN
             wanted.retry_at := '9999-06-01 00:00+00';
         END IF;
         EXIT WHEN waiting.id IS NOT NULL;
-        tenant := coalesce(wanted.tenant_id, '');
         INSERT INTO waljet.timer SELECT wanted.*
         ON CONFLICT (aggregate_type, aggregate_id, event_type, key, (coalesce(tenant_id, '')) COLLATE "C") DO NOTHING;
         EXIT WHEN FOUND;
@@ -3618,9 +3780,6 @@ BEGIN
     IF wanted.every IS NOT NULL THEN
         warning := nullif(concat_ws('. Also, ', CASE
             WHEN waiting.id IS NULL THEN NULL
-            WHEN wanted.tenant_id IS NULL AND tenant <> '' THEN
-                'the call names no tenant, so it means the timer of the only tenant that has one; pass that tenant, or '
-                'another key for a second schedule'
             WHEN replace IS FALSE AND waiting.every IS NULL THEN
                 'its schedule was not set, because a single timer of that name waits and is kept; let the call replace '
                 'it, or pass another key'
@@ -3642,6 +3801,14 @@ BEGIN
         RAISE invalid_parameter_value USING MESSAGE = format(
             'timer %s of %s repeats, and a single timer would end that; cancel it first, or use another key',
             type, wanted.aggregate_id);
+    -- Two reminders of one invoice look just like one that is postponed, except for their payloads. The libraries differ
+    -- in how they write a missing payload.
+    ELSIF replace IS NULL AND wanted.key = '' AND wanted.every IS NULL
+        AND coalesce(waiting.payload, 'null') <> coalesce(wanted.payload, 'null')
+    THEN
+        RAISE invalid_parameter_value USING MESSAGE = format(
+            'timer %s of %s is pending with a different payload, which this call would drop; to keep both timers, give '
+            'each its own key; to drop the pending one, set replace to true', type, wanted.aggregate_id);
     ELSIF is_same THEN
         -- The schedule is the same, so the next event keeps its id and its time, also if it is overdue.
         UPDATE waljet.timer t SET payload = wanted.payload, schema_version = wanted.schema_version,
@@ -3753,7 +3920,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.timers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 6, '0.7.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
