@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{LIMIT, newest, sql_on};
+use waljet_integration::{LIMIT, newest};
 use waljet_testbed::{HttpResponse, PortLease, Program, Received, Receiver, Reply, Rig, connect, http_get, wait_for};
 
 pub(crate) const OK: Reply = Reply::Status(200);
@@ -36,7 +36,17 @@ impl World {
         Self::on(newest().await?, settings, targets).await
     }
 
-    pub(crate) async fn on(mut rig: Rig, settings: &[(&str, &str)], targets: &[&str]) -> Result<Self> {
+    pub(crate) async fn on(rig: Rig, settings: &[(&str, &str)], targets: &[&str]) -> Result<Self> {
+        let world = Self::empty(rig, settings).await?;
+        world.sql("INSERT INTO waljet.public_event_type VALUES ('*')").await?;
+        for name in targets {
+            world.add(name, &world.receiver.url(name)).await?;
+        }
+        Ok(world)
+    }
+
+    /// Starts without targets and without public types.
+    pub(crate) async fn empty(mut rig: Rig, settings: &[(&str, &str)]) -> Result<Self> {
         let (admin, endpoint) =
             (PortLease::take()?, Arc::new(Mutex::new(Endpoint { reply: Box::new(|_| OK), seen: Vec::new() })));
         let shared = endpoint.clone();
@@ -52,12 +62,8 @@ impl World {
             rig.set(key, value)?;
         }
         rig.up().await?;
-        sql_on(&rig, "INSERT INTO waljet.public_event_type VALUES ('*')").await?;
         let world = Self { deliverer: rig.deliverer(&[], &[])?, rig, receiver, endpoint, admin };
         world.logs("\"delivering\"").await?;
-        for name in targets {
-            world.add(name, &world.receiver.url(name)).await?;
-        }
         Ok(world)
     }
 

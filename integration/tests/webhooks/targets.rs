@@ -179,7 +179,8 @@ async fn a_database_in_latin1_that_is_read_only_by_default_stores_any_event() ->
     )
     .await?;
     rig.set("postgres.url", &url)?;
-    let world = World::on(rig, &[], &[]).await?;
+    let world = World::empty(rig, &[]).await?;
+    client.batch_execute("INSERT INTO waljet.public_event_type VALUES ('order.Zo\u{eb}*')").await?;
     world.reply_first([Reply::with(500, "retry-after: 1", "\u{65e5}")]);
     let text = "Zo\u{eb}'\\\"";
     client
