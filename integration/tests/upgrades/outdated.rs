@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use tokio::net::{TcpListener, TcpStream};
 use waljet_integration::formats::succeeds;
 use waljet_integration::{LIMIT, fails, found, insert, newest, not_ready, run_cli, sql_on, stored};
-use waljet_schema::{CONSUMERS, INBOX, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
+use waljet_schema::{CONSUMERS, INBOX, PARTS, Part, TIMERS, WEBHOOKS};
 use waljet_testbed::{Rig, connect};
 
 /// Returns the parts that need an upgrade.
@@ -115,8 +115,8 @@ async fn serve_waits_only_if_the_part_that_it_may_not_upgrade_is_the_relays() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_whose_first_login_gets_no_response_still_rejects_an_outdated_schema() -> Result<()> {
     let mut rig = newest().await?;
-    sql_on(&rig, "CREATE SCHEMA waljet").await?;
-    install_previous(&rig, "postgres", RELAY).await?;
+    rig.init().await?;
+    sql_on(&rig, "DROP FUNCTION waljet.relay_version").await?;
     let (listener, port) = (TcpListener::bind("127.0.0.1:0").await?, rig.postgres.port());
     rig.set(
         "postgres.url",
@@ -131,6 +131,9 @@ async fn a_command_whose_first_login_gets_no_response_still_rejects_an_outdated_
     };
     tokio::select! {
         result = forward => result,
-        fault = fails(&rig, &["dead-letters", "list"], 1, "schema-older") => fault.map(drop),
+        fault = fails(&rig, &["dead-letters", "list"], 1, "dead-letters-unavailable") => {
+            fault?.says(&["part relay of schema waljet has version 1"]).hints(&["waljet init"]);
+            Ok(())
+        }
     }
 }

@@ -55,6 +55,14 @@ impl ControlConnection {
                 }
             };
             (control.steps, control.only_reads) = (Steps::current(), options.only_reads);
+            Ok(control)
+        })
+    }
+
+    /// Opens a new session, which is never passed on to another step.
+    pub(crate) fn log_in(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
+        Box::pin(async move {
+            let control = Self::find_server(options).await?;
             if options.checks_schema {
                 let sql = format!("SELECT ({}) AS state", RELAY.query());
                 let row = control.row("read the version of schema waljet", &sql).await?;
@@ -65,8 +73,8 @@ impl ControlConnection {
     }
 
     /// Connects to the first address that responds and is the wanted kind of server. A read-only primary is used only
-    /// if no later address has a writable one. The session is never passed on to another step.
-    pub(crate) fn log_in(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
+    /// if no later address has a writable one.
+    fn find_server(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let wanted = options.target;
             let (mut last_fault, mut read_only) = (None, None);
