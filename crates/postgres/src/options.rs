@@ -268,12 +268,13 @@ impl TableName {
         format!("{}.{}", quote_ident(&self.schema), quote_ident(&self.name))
     }
 
-    /// Returns a query for the table's OID. Unlike a cast to `regclass`, it needs no privilege on the schema.
+    /// Returns a query for the table's OID. Unlike a cast to `regclass`, it needs no privilege on the schema. A join
+    /// could read the tables with this name in all schemas.
     #[must_use]
     pub(crate) fn oid(&self) -> String {
         format!(
-            "(SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-               WHERE n.nspname = {} AND c.relname = {})",
+            "(SELECT c.oid FROM pg_class c \
+               WHERE c.relnamespace = (SELECT n.oid FROM pg_namespace n WHERE n.nspname = {}) AND c.relname = {})",
             quote_literal(&self.schema),
             quote_literal(&self.name)
         )

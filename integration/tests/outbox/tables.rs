@@ -103,7 +103,7 @@ async fn a_dropped_table_stops_no_other(source: &str) -> Result<()> {
     ensure!(rig.polls() || !rig.log().contains("publishing the missing events"), "{}", rig.log());
     ensure!(good(&rig).await?.contains("table b.outbox was dropped"));
     succeeds(&rig, &["retention"]).await?;
-    succeeds(&rig, &["replay", "--from", "table"]).await?;
+    succeeds(&rig, &["replay", "--from", "table", "--aggregate", "c/1"]).await?;
 
     // A table that comes back under its name may be a restored one.
     create(&rig, "a").await?;
@@ -150,6 +150,7 @@ async fn a_table_that_only_leaves_the_publication_or_its_name_still_stops_the_re
     status_says(&rig, 3, "does not contain table a.outbox").await?;
     publish(&rig, "a").await?;
     has(&rig, &[("a", &[1])]).await?;
+    rig.ready().await?;
     sql_on(&rig, "ALTER TABLE a.outbox RENAME TO other").await?;
     status_says(&rig, 3, "was renamed to a.other").await
 }
@@ -300,25 +301,29 @@ async fn the_partitions_of_tenants_come_and_go_without_a_restart() -> Result<()>
     has(&rig, &[("a", &[1]), ("b", &[1])]).await
 }
 
-/// The server allows 100 arguments of a function, and 1,664 columns of a query.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_lost_stream_of_200_tables_is_refilled() -> Result<()> {
-    let tenants: Vec<String> = (0..200).map(|number| format!("t{number}")).collect();
-    let tenants: Vec<&str> = tenants.iter().map(String::as_str).collect();
-    for source in ["wal", "poll"] {
-        let mut rig = with_tenants(source, &tenants).await?;
-        let writers: Vec<(&str, &[u32])> = tenants.iter().step_by(5).map(|tenant| (*tenant, &[1, 2][..])).collect();
-        for number in [1, 2] {
-            for (tenant, _) in &writers {
-                write(&rig, tenant, &[number]).await?;
+mod long {
+    use super::*;
+
+    /// The server allows 100 arguments of a function, and 1,664 columns of a query.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_lost_stream_of_200_tables_is_refilled() -> Result<()> {
+        let tenants: Vec<String> = (0..200).map(|number| format!("t{number}")).collect();
+        let tenants: Vec<&str> = tenants.iter().map(String::as_str).collect();
+        for source in ["wal", "poll"] {
+            let mut rig = with_tenants(source, &tenants).await?;
+            let writers: Vec<(&str, &[u32])> = tenants.iter().step_by(5).map(|tenant| (*tenant, &[1, 2][..])).collect();
+            for number in [1, 2] {
+                for (tenant, _) in &writers {
+                    write(&rig, tenant, &[number]).await?;
+                }
             }
+            has(&rig, &writers).await?;
+            succeeds(&rig, &["status"]).await?;
+            rig.relay()?.terminate(LIMIT)?;
+            broker(&rig).await?.delete_stream("OUTBOX").await?;
+            repair(&rig, &[]).await?;
+            has(&rig, &writers).await?;
         }
-        has(&rig, &writers).await?;
-        succeeds(&rig, &["status"]).await?;
-        rig.relay()?.terminate(LIMIT)?;
-        broker(&rig).await?.delete_stream("OUTBOX").await?;
-        repair(&rig, &[]).await?;
-        has(&rig, &writers).await?;
+        Ok(())
     }
-    Ok(())
 }

@@ -105,7 +105,8 @@ fn select(table: &SourceTable) -> String {
          part AS (SELECT partrelid, partattrs::int2[] AS attrs FROM pg_partitioned_table, t WHERE partrelid = t.oid), \
          held AS (SELECT c.relkind, c.relreplident = 'f' OR i.indexrelid IS NOT NULL AS identified, \
            c.relreplident = 'f' OR coalesce(a.attnum = ANY (i.indkey::int2[]), false) AS by_id \
-           FROM t JOIN pg_class c ON c.oid = t.oid OR c.oid IN (SELECT relid FROM pg_partition_tree(t.oid::regclass)) \
+           FROM t JOIN pg_class c \
+           ON c.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_tree(t.oid::regclass)) || t.oid) \
            LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisvalid AND i.indimmediate \
            AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident ELSE false END \
            LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = {id}), \
