@@ -173,9 +173,9 @@ async fn publish(
     mut shutdown: Shutdown,
     reporter: &dyn StepReporter,
 ) -> Result<Exit, Failure> {
-    // The operator has chosen these rows, including those for which a poller has scheduled a retry. After
-    // `--skip-existing`, they are new rows instead.
-    let outbox = if request.skip_existing { relay.outbox.clone() } else { relay.outbox.clone().without_due_times() };
+    // The operator has chosen these rows, including those for which a poller has scheduled a retry. Without
+    // `--backfill`, they may be new rows instead.
+    let outbox = if request.backfill { relay.outbox.clone().without_due_times() } else { relay.outbox.clone() };
     let relay = &RelayOptions { outbox, ..relay.clone() };
     let process = ProcessState::default();
     // What to do with rows for which it cannot be told whether they were published.
