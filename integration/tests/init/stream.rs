@@ -1,17 +1,24 @@
 //! The stream that `init` creates.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, broker, fails, insert, jetstream_at, newest, stored};
-use waljet_testbed::{NatsCluster, NatsOptions, Pair, STREAM, wait_for};
+use waljet_integration::{broker, jetstream_at, newest, run_cli};
+use waljet_testbed::{NatsCluster, NatsOptions, Pair, STREAM};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_is_offline_does_not_leave_a_new_stream_with_one_replica() -> Result<()> {
-    let (mut rig, cluster) = (newest().await?, NatsCluster::start(NatsOptions::new(&Pair::newest()?), 3).await?);
+    Box::pin(gets_three_replicas(&Pair::oldest()?)).await?;
+    Box::pin(gets_three_replicas(&Pair::newest()?)).await
+}
+
+async fn gets_three_replicas(pair: &Pair) -> Result<()> {
+    let (mut rig, cluster) = (newest().await?, NatsCluster::start(NatsOptions::new(pair), 3).await?);
     let leader = cluster.meta_leader().await?;
     let followers = Vec::from_iter(cluster.nodes().iter().filter(|node| node.url() != leader.url()));
     rig.use_broker(&leader.url())?;
     followers[0].stop().await?;
-    fails(&rig, &["init"], 1, "stream-create").await?.hints(&["offline"]);
+    // Newer servers place a replica on the offline server by themselves.
+    let first = run_cli(&rig, &["init"]).await?;
+    ensure!(first.code == 0 || first.err.contains("a server of the NATS cluster is offline"), "{}", first.err);
     followers[0].start_again().await?;
     rig.init().await?;
     assert_eq!(jetstream_at(&leader.url()).await?.get_stream(STREAM).await?.cached_info().config.num_replicas, 3);
@@ -32,10 +39,8 @@ async fn a_stream_stays_ours_while_the_journal_is_off() -> Result<()> {
         };
         ensure!(!has_note(&rig).await?);
         rig.set_raw("checkpoint.journal", "true")?;
-        rig.start_relay()?;
-        insert(&rig, 1..=1).await?;
-        stored(&rig, 1).await?;
-        wait_for("the note", LIMIT, async || has_note(&rig).await).await?;
+        rig.init().await?;
+        ensure!(has_note(&rig).await?);
     }
     Ok(())
 }

@@ -146,7 +146,7 @@ pub fn check_init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxF
 
 /// Creates the stream if it does not exist. `inherited` is `None` for a relay without a journal.
 ///
-/// An existing stream is not changed, except that a [`RefillNote`] is removed if it no longer applies. Many
+/// An existing stream is not changed, except that waljet's own gets or loses its [`RefillNote`] with the journal. Many
 /// installations lack the permission for this, so a failure is not an error.
 pub fn init<'a>(
     nats: &'a NatsOptions,
@@ -160,10 +160,10 @@ pub fn init<'a>(
             None => create(&api, options, inherited).await.map(|(outcome, text)| (outcome, text.map(Hint::from)))?,
             Some(info) => {
                 let is_wanted = options.notes && inherited.is_some() && info.allows_journal();
-                let is_obsolete = if options.notes { info.note().is_some() && !is_wanted } else { info.is_own() };
-                // A failed removal is worth a warning only if the configuration forbids notes.
-                let warning =
-                    if is_obsolete { remove_note(&api, name, options).await.filter(|_| !options.notes) } else { None };
+                let is_outdated = info.is_own() && (!options.notes || info.note().is_some() != is_wanted);
+                // A failure is worth a warning only if the configuration forbids notes.
+                let warning = if is_outdated { set_note(&api, name, options, is_wanted).await } else { None };
+                let warning = warning.filter(|_| !options.notes);
                 (InitOutcome::Existed, warning)
             }
         };
@@ -171,15 +171,15 @@ pub fn init<'a>(
     })
 }
 
-/// Removes the refill note from an existing stream, which stays waljet's if notes are allowed. Returns a warning if
-/// that fails.
-async fn remove_note(api: &JetStreamApi, name: &str, options: &StreamOptions) -> Option<Hint> {
-    let remove = |settings: &mut Value| {
-        RefillNote::set(None, settings, api.has_metadata());
+/// Adds or removes the refill note of waljet's own stream, which stays waljet's if notes are allowed. Returns a warning
+/// if that fails.
+async fn set_note(api: &JetStreamApi, name: &str, options: &StreamOptions, is_wanted: bool) -> Option<Hint> {
+    let change = |settings: &mut Value| {
+        RefillNote::set(is_wanted.then(RefillNote::default).as_ref(), settings, api.has_metadata());
         note_copies(&Copies::new(), settings, api.has_metadata());
-        note_creator(options.notes, settings, api.has_metadata());
+        note_creator(options.notes && !is_wanted, settings, api.has_metadata());
     };
-    let fault = api.edit(name, remove).await.err()?.fault("remove the note waljet.journal from the stream", name);
+    let fault = api.edit(name, change).await.err()?.fault("remove the note waljet.journal from the stream", name);
     Some(hint!("{}; as a user of NATS that may update the stream, run: {}", fault.summary(), Init))
 }
 

@@ -86,8 +86,10 @@ fn includes(control: &ControlConnection, schema: &str) -> String {
 /// a subscriber does, in double quotes.
 ///
 /// Since PostgreSQL 16, the slot can also be on a standby, where it is not visible. The standby's feedback then gives
-/// its physical slot a `catalog_xmin`. Without that sign, a standby counts only if no slot here explains the publication.
+/// its physical slot a `catalog_xmin`. So does the copy of a slot, which PostgreSQL makes of a failover slot, and Patroni
+/// of any. Without a sure sign, a standby counts only if no slot here explains the publication.
 async fn find(control: &ControlConnection, condition: &str, own_slot: Option<&str>) -> Result<Option<String>, Fault> {
+    let has_patroni = super::managed::has_patroni(control).await?;
     let sql = format!(
         "WITH slots AS (SELECT * FROM pg_replication_slots \
            WHERE database = current_database() AND plugin = 'pgoutput' AND NOT temporary) \
@@ -100,6 +102,8 @@ async fn find(control: &ControlConnection, condition: &str, own_slot: Option<&st
                AND pubname !~ '[\"'']', false) \
            UNION ALL SELECT NULL WHERE {decodes} AND pubname <> 'waljet' AND ( \
              EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical' AND catalog_xmin IS NOT NULL) \
+               AND NOT EXISTS (SELECT FROM pg_replication_slots s WHERE slot_type = 'logical' \
+                 AND ({has_patroni} OR to_jsonb(s) ->> 'failover' = 'true')) \
              OR NOT EXISTS (SELECT FROM slots) AND (EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical') \
                OR EXISTS (SELECT FROM pg_stat_replication r JOIN pg_stat_activity USING (pid) WHERE datid IS NULL)))) readers \
          WHERE pubname <> 'dbz_publication' AND {condition} ORDER BY 1, 2",
