@@ -227,9 +227,9 @@ async fn columns_come_go_and_move_while_the_relay_streams() -> Result<()> {
         "ALTER TABLE outbox ADD extra text DEFAULT 'x'",
         "ALTER TABLE outbox DROP extra, DROP tenant_id",
         "ALTER TABLE outbox ADD tenant_id text",
-        // Makes it the last column.
-        "ALTER TABLE outbox ADD moved jsonb; UPDATE outbox SET moved = payload; ALTER TABLE outbox DROP payload; \
-         ALTER TABLE outbox RENAME moved TO payload",
+        // Makes it the last column. An update of the transaction's own row would be late after the `ALTER`.
+        "ALTER TABLE outbox ADD moved jsonb; UPDATE outbox SET moved = payload WHERE xid <> pg_current_xact_id(); \
+         ALTER TABLE outbox DROP payload; ALTER TABLE outbox RENAME moved TO payload",
         "ALTER TABLE outbox ALTER payload TYPE text",
         "ALTER TABLE outbox REPLICA IDENTITY FULL",
         "ALTER TABLE outbox REPLICA IDENTITY NOTHING",

@@ -51,6 +51,8 @@ async fn tables_rules_cloud_events_and_other_publishers_are_understood() -> Resu
         rig.set_raw("route.rules", r#"[{ column = "silent", values = ["t"], drop = true }]"#)?;
         sql_on(&rig, "CREATE TABLE billing (id serial PRIMARY KEY, aggregatetype char(9), aggregateid text, type text, payload bytea, silent bool)").await?;
         rig.init().await?;
+        // With this filter, PostgreSQL would reject updates that are published.
+        sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert')").await?;
         sql_on(&rig, "ALTER PUBLICATION waljet SET TABLE billing, outbox WHERE (event_type <> 'hidden')").await?;
         rig.start_relay()?;
         // This transaction inserts first, and commits last.
