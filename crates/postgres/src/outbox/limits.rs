@@ -12,9 +12,9 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::journal::{Limit, Survey, TableLimits};
 use waljet_pipeline::restore::catch_up::RowAge;
-use waljet_pipeline::{OutboxTable, Visible};
+use waljet_pipeline::{ColumnZone, OutboxTable, Visible};
 
-use super::row::{RowOptions, micros, until_writers_end_quietly};
+use super::row::{RowOptions, instant_micros, micros, until_writers_end_quietly};
 use super::writer::{SqlSnapshot, shows_unfinished};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
@@ -28,6 +28,7 @@ pub struct AgeColumns {
     table: TableName,
     sequence: Option<String>,
     pub(crate) created_at: Option<String>,
+    zone: ColumnZone,
     xid: Option<String>,
     /// Whether the role may read all rows of the table.
     pub(crate) is_readable: bool,
@@ -78,8 +79,9 @@ impl AgeColumns {
             );
             let row = control.row(&format!("read the columns of {name}"), &sql).await?;
             let [sequence, created_at, xid] = ["sequence", "created_at", "xid"].map(|column| optional(&row, column));
-            let (table, is_readable) = ((*name).clone(), flag(&row, "is_readable"));
-            all.push(Self { table, sequence, created_at, xid, is_readable, counts_up: flag(&row, "counts_up") });
+            let [is_readable, counts_up] = ["is_readable", "counts_up"].map(|column| flag(&row, column));
+            let zone = table.columns.created_at_zone.clone();
+            all.push(Self { table: (*name).clone(), sequence, created_at, zone, xid, is_readable, counts_up });
         }
         Ok(all)
     }
@@ -133,10 +135,12 @@ impl AgeColumns {
             format!("NOT ({written_since} OR (SELECT {}))", shows_unfinished(visible))
         };
         let sql = format!(
-            "SELECT {}::text AS id, {} AS sequence, {} AS created_at, {} AS xid, {} AS is_before FROM {}",
+            "SELECT {}::text AS id, {} AS sequence, {} AS created_at, {} AS inserted_at, {} AS xid, {} AS is_before \
+             FROM {}",
             quote_ident(&rows.id),
             value(self.sequence.as_deref()),
             micros(self.created_at.as_deref()),
+            instant_micros(self.created_at.as_deref(), &self.zone),
             value(self.xid.as_deref()),
             snapshot.map_or_else(|| "false".to_owned(), is_before),
             rows.rows_not_stored(filter)
@@ -144,6 +148,7 @@ impl AgeColumns {
         let age = |row: &SimpleQueryRow| RowAge {
             sequence: text(row, "sequence").parse().ok(),
             created_at: text(row, "created_at").parse().ok(),
+            inserted_at: text(row, "inserted_at").parse().ok(),
             xid: text(row, "xid").parse().ok(),
             is_before_snapshot: flag(row, "is_before"),
         };

@@ -75,8 +75,11 @@ pub struct RetainedRange {
 pub struct RowAge {
     /// The row's number in insertion order.
     pub sequence: Option<i64>,
-    /// When it was inserted, in microseconds since 1970.
+    /// The value of its time column, in microseconds since 1970. A local time is read as UTC, so this can be compared
+    /// only with other values of that column.
     pub created_at: Option<i64>,
+    /// When it was inserted, for a comparison with a clock. Also `None` if the column's time zone is not known.
+    pub inserted_at: Option<i64>,
     /// The transaction that inserted it, in whichever cluster.
     pub xid: Option<u64>,
     /// Whether this cluster wrote it before the `snapshot` that was passed to `Rows::ages`.

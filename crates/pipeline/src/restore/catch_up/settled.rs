@@ -200,7 +200,7 @@ impl ClassifiedRows {
     fn add(&mut self, id: IdDigest, age: &RowAge, class: RowClass) {
         match class {
             RowClass::Settled => _ = self.settled.insert(id),
-            RowClass::InDoubt => _ = self.in_doubt.insert(id, age.created_at),
+            RowClass::InDoubt => _ = self.in_doubt.insert(id, age.inserted_at),
             RowClass::Missing => {}
         }
     }
@@ -220,17 +220,18 @@ impl Evidence {
     /// row's time.
     fn classify(&self, limit: Option<&Limit>, row: &RowAge) -> RowClass {
         // Whether the row was inserted after a time; `None` if either time is unknown.
-        let is_after = |time: Option<i64>| row.created_at.zip(time).map(|(row, time)| row > time);
+        let is_after = |time: Option<i64>| row.inserted_at.zip(time).map(|(row, time)| row > time);
+        let exceeds = |limit: Option<i64>| row.created_at.zip(limit).map(|(row, limit)| row > limit);
         // `is_beyond`: the row is newer than its table's high watermark, so the boundary does not cover it.
         let is_beyond = match limit.copied() {
             Some(Limit::Sequence { last, created_at }) => {
-                let is_old = created_at.is_none() || is_after(created_at) == Some(false);
+                let is_old = created_at.is_none() || exceeds(created_at) == Some(false);
                 if is_old && row.sequence.is_some_and(|sequence| sequence <= last) {
                     return RowClass::Settled;
                 }
                 true
             }
-            Some(Limit::Time(time)) => is_after(Some(time)) == Some(true),
+            Some(Limit::Time(time)) => exceeds(Some(time)) == Some(true),
             Some(Limit::Empty) => true,
             None => false,
         };
@@ -303,7 +304,8 @@ mod tests {
     use super::*;
 
     fn row(sequence: i64, created_at: i64, xid: u64) -> RowAge {
-        RowAge { sequence: Some(sequence), created_at: Some(created_at), xid: Some(xid), is_before_snapshot: false }
+        let (sequence, created_at, xid) = (Some(sequence), Some(created_at), Some(xid));
+        RowAge { sequence, created_at, inserted_at: created_at, xid, is_before_snapshot: false }
     }
 
     #[test]
@@ -334,6 +336,8 @@ mod tests {
         assert_eq!(classify(row(2, 10, 7)), Missing, "its transaction was long");
         assert_eq!(classify(row(3, 99, 20)), Missing);
         assert_eq!(classify(row(4, 200, 6)), Missing, "the new cluster has used the id again");
+        assert_eq!(classify(RowAge { created_at: Some(10), ..row(4, 200, 6) }), Missing, "its zone is west of UTC");
+        assert_eq!(classify(RowAge { inserted_at: None, ..row(4, 10, 6) }), InDoubt, "its zone is not known");
         assert_eq!(classify(row(0, 5, 9000)), InDoubt);
         let whole = Evidence { has_all_pages: true, is_of_this_cluster: true, ..evidence };
         assert_eq!(whole.classify(None, &row(5, 10, 6)), Missing, "it was copied here after the snapshot");

@@ -139,7 +139,8 @@ impl Rows for ModelBackend<'_> {
         mut each: impl FnMut(&str, IdDigest, RowAge),
     ) -> Result<(), Fault> {
         for OutboxRow { id, seq, created_at, xid, .. } in self.rows(stored) {
-            let age = RowAge { sequence: Some(seq), created_at: Some(created_at), xid: Some(xid), ..RowAge::default() };
+            let (sequence, created_at, xid) = (Some(seq), Some(created_at), Some(xid));
+            let age = RowAge { sequence, created_at, inserted_at: created_at, xid, is_before_snapshot: false };
             each(TABLE, IdDigest::of(&id), age);
         }
         Ok(())
