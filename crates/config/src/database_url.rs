@@ -105,6 +105,8 @@ fn libpq_options(query: &str, given: &Conninfo, is_jdbc: bool) -> (Vec<String>, 
             "ssl" if is_jdbc && value.eq_ignore_ascii_case("true") => options.insert(0, mode("verify-full")),
             "ssl" => options.insert(0, mode(value)),
             "sslmode" => options.push(mode(value)),
+            // JDBC's name for this option.
+            "channelBinding" => options.push(format!("channel_binding={value}")),
             // Prisma's option. `strict` is translated after the loop, and the other value needs nothing.
             "sslaccept" if ["strict", "accept_invalid_certs"].contains(&value) => {}
             // Without `sslkey`, this is not a client certificate, but Prisma's name for the CA certificate.

@@ -181,7 +181,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
                 copy::add_to_hint(fault);
             }
         }
-        warn_of_weak_logins(config, &mut preflight);
+        warn_of_weak_logins(&mut preflight);
         let is_running = is_running || running_relay::probe(config, "/livez").await.is_ok();
         let mut results: Vec<_> = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
         Box::pin(propose_columns(config, &mut results)).await;
@@ -202,8 +202,8 @@ async fn dead_letters_of_readers(config: &Config) -> Vec<Check> {
 }
 
 /// Warns about insecure connections. Runs last, because the connections of the other checks detect the weaknesses.
-fn warn_of_weak_logins(config: &Config, preflight: &mut Preflight) {
-    for (message, hint) in config.ignored_protections() {
+fn warn_of_weak_logins(preflight: &mut Preflight) {
+    for (message, hint) in Config::ignored_protections() {
         preflight.postgres.push(Check::warning("login", message, hint));
     }
     for Weakness { end, message, hint } in Weakness::recorded() {

@@ -100,7 +100,6 @@ async fn protections_that_the_environment_demands_in_vain_are_named_by_check_and
     let rig = newest().await?;
     rig.init().await?;
     let jdbc = |port: u16, option: &str| format!("jdbc:postgresql://127.0.0.1:{port}/postgres?{option}");
-    let bound = jdbc(rig.postgres.port(), "channelBinding=require");
     let demands = [
         ("PGREQUIREAUTH", "scram-sha-256"),
         ("PGREQUIRESSL", "1"),
@@ -110,7 +109,6 @@ async fn protections_that_the_environment_demands_in_vain_are_named_by_check_and
         ("PGSSLCRL", "revoked.pem"),
         ("PGSSLCRLDIR", "revoked"),
         ("PGSSLMINPROTOCOLVERSION", "TLSv1.3"),
-        ("DATABASE_URL", bound.as_str()),
     ];
     let names_all = |text: &str| {
         let is_named = |name: &str| text.lines().any(|line| line.contains(name) && line.contains("waljet ignores"));
@@ -124,18 +122,13 @@ async fn protections_that_the_environment_demands_in_vain_are_named_by_check_and
     wait_for("the warnings", LIMIT, async || names_all(&relay.log())).await?;
     rig.ready().await?;
 
-    let of_another_server = jdbc(rig.nats.port(), "channelBinding=require");
-    for met in [
-        &[("PGGSSENCMODE", "disable"), ("PGSSLMINPROTOCOLVERSION", "TLSv1.2"), ("PGSSLCRL", "")][..],
-        &[("DATABASE_URL", of_another_server.as_str())],
-        &[("DATABASE_URL", bound.as_str()), ("WALJET_POSTGRES__CHANNEL_BINDING", "require")],
-    ] {
-        let out = run_cli_with(&rig, met, &["check"]).await?.out;
-        ensure!(!out.contains("waljet ignores"), "{met:?}: {out}");
+    let met = [("PGGSSENCMODE", "disable"), ("PGSSLMINPROTOCOLVERSION", "TLSv1.2"), ("PGSSLCRL", "")];
+    let out = run_cli_with(&rig, &met, &["check"]).await?.out;
+    ensure!(!out.contains("waljet ignores"), "{out}");
+    for (option, refusal) in [("ssl=true", "does not offer TLS"), ("channelBinding=require", "channel_binding")] {
+        let checked = run_cli_with(&rig, &[("DATABASE_URL", &jdbc(rig.postgres.port(), option))], &["check"]).await?;
+        ensure!(checked.code != 0 && checked.out.contains(refusal), "{option}: {}{}", checked.out, checked.err);
     }
-    let verified = jdbc(rig.postgres.port(), "ssl=true");
-    let out = run_cli_with(&rig, &[("DATABASE_URL", verified.as_str())], &["check"]).await?.out;
-    ensure!(out.contains("does not offer TLS"), "{out}");
     Ok(())
 }
 

@@ -2,9 +2,8 @@
 //!
 //! They cause only warnings, because the variables may be intended for another program or another role.
 
-use super::of_database_url;
-use crate::database_url::{DATABASE_URL, exported};
-use crate::{Address, Config};
+use crate::Config;
+use crate::database_url::exported;
 
 const REQUIRE_BINDING: &str = "set postgres.channel_binding = \"require\", which allows only SCRAM over TLS";
 const REQUIRE_TLS: &str = "set postgres.sslmode = \"verify-full\"";
@@ -24,7 +23,8 @@ const VARIABLES: [(&str, Option<&str>, &str); 8] = [
 
 impl Config {
     /// Returns a message and a hint for each connection security setting in the environment that waljet ignores.
-    pub fn ignored_protections(&self) -> Vec<(String, String)> {
+    #[must_use]
+    pub fn ignored_protections() -> Vec<(String, String)> {
         let mut ignored = Vec::new();
         for (name, required_value, alternative) in VARIABLES {
             let Some(value) = exported(name) else { continue };
@@ -32,15 +32,6 @@ impl Config {
                 let message = format!("{name} is set, but waljet ignores this variable");
                 ignored.push((message, format!("{alternative}; then unset {name} for waljet")));
             }
-        }
-        // The options of `DATABASE_URL` matter only if it points to the server that is in use.
-        let is_used = of_database_url().is_some_and(|url| Address::of(&url).servers == self.servers.database.servers);
-        let Some(url) = exported(DATABASE_URL).filter(|_| is_used) else { return ignored };
-        let has_option = |start: &str| url.split(['?', '&']).any(|part| part.starts_with(start));
-        let connect = &self.relay.source.connect;
-        if has_option("channelBinding=require") && !connect.requires_channel_binding() {
-            let message = "DATABASE_URL has channelBinding=require, but waljet ignores this option";
-            ignored.push((message.to_owned(), REQUIRE_BINDING.to_owned()));
         }
         ignored
     }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use rustls::pki_types::ServerName;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
-use tokio_postgres::config::ChannelBinding;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use waljet_fault::Fault;
@@ -59,14 +58,6 @@ pub(crate) async fn handshake(
             Ok((stream, prepared.explainer))
         }
         Err(error) => Err(failed(options, host, &prepared.explainer, error)),
-    }
-}
-
-impl ConnectOptions {
-    /// Returns whether a login must be bound to the TLS session.
-    #[must_use]
-    pub fn requires_channel_binding(&self) -> bool {
-        self.channel_binding == ChannelBinding::Require
     }
 }
 

@@ -109,7 +109,7 @@ pub(super) fn run_process<T>(
         let (database, from) = (config.relay.source.connect.describe(), &config.servers.database_origin);
         tracing::info!(database, from, "using the database");
         config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        config.ignored_protections().iter().for_each(|(message, hint)| tracing::warn!(hint, "{message}"));
+        Config::ignored_protections().iter().for_each(|(message, hint)| tracing::warn!(hint, "{message}"));
         let traces = Traces::of(&config.relay);
         let ended = part(&config, choice.inputs, traces.as_ref(), shutdown.clone()).await;
         if let Some(traces) = traces {
