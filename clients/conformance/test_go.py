@@ -76,7 +76,7 @@ def role(service: Service) -> Iterator[None]:
         pytest.skip(f"go: {obstacle}")
     service.sql(f"CREATE ROLE {ROLE} LOGIN CREATEDB; CREATE SCHEMA AUTHORIZATION {ROLE}")
     service.sql(f"GRANT SELECT ON outbox TO {ROLE}")
-    service.waljet("init", "--producer", ROLE)
+    service.waljet("init", "--timers", "--producer", ROLE)
     service.waljet("init", "--consumer", "--grant-to", ROLE)
     yield
     service.sql("DELETE FROM waljet.consumer_declaration WHERE name = 'billing' OR name LIKE 'example-%'")
