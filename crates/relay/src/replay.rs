@@ -197,8 +197,10 @@ pub fn prepare<'a>(
         if ids == CopyIds::Original {
             // If the stream has lost events, it must be repaired first. Otherwise NATS would drop the restored events
             // as duplicates of these copies, and workers and webhooks, which ignore copies, would never get them.
+            // But no repair restores the events of a stream that removes consumed messages.
             if config.stream.stream == relay.stream.stream
                 && let Some(loss) = crate::observe::stream_loss(relay).await
+                && !matches!(crate::journal::how_to_restore(relay).await?, crate::journal::Restore::Undecidable(_))
             {
                 return Err(loss);
             }

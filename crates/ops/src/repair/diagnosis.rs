@@ -93,7 +93,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
             Box::pin(repair.describe_stream_steps(relay, &plan, holes, is_republished)).await?;
             repair.awaits_refill = plan.has(Step::CreateStream) || diagnosis.has_lost_messages();
             if repair.awaits_refill {
-                Box::pin(repair.predict_refill(config, plan.has(Step::CreateStream))).await?;
+                Box::pin(repair.predict_refill(config, plan.has(Step::CreateStream), request)).await?;
                 repair.add_given_up(relay, diagnosis.confirmed_sequence).await?;
                 Box::pin(repair.plan_durable_consumers(relay)).await?;
             }
@@ -247,7 +247,12 @@ impl Repair {
     }
 
     /// Predicts what the refill cannot bring back, and who gets its events twice.
-    async fn predict_refill(&mut self, config: &Config, needs_new_stream: bool) -> Result<(), Fault> {
+    async fn predict_refill(
+        &mut self,
+        config: &Config,
+        needs_new_stream: bool,
+        request: RepairRequest,
+    ) -> Result<(), Fault> {
         let (relay, name) = (&config.relay, &config.relay.stream.stream);
         // The last sequence that needs no restoring.
         let mut intact_to = if needs_new_stream { 0 } else { Streams::new(config).end(name).await? };
@@ -260,7 +265,10 @@ impl Repair {
             }
             Restore::Undecidable(fault) => {
                 (self.uses_new_sequences, self.announced.needs_replay) = (true, true);
-                self.losses.all.push(hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
+                // Whoever accepts the gap has had the advice, and must not replay a second time.
+                if !(request.accepts_gap && request.effect.is_confirmed()) {
+                    self.losses.all.push(hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
+                }
                 return Ok(());
             }
         }

@@ -409,9 +409,9 @@ pub async fn consumed_or_lost(journal: &dyn Journal, head: &Head, stream: &str) 
     );
     let hint = match oldest {
         Some(oldest) => hint!(
-            "publish copies of all events in the journal, or add --since TIME if you know when consumers last \
-             received one: {}; then continue with {}",
-            command(format!("replay --from-lsn {} --yes", oldest.position)),
+            "publish copies of all events in the journal, including consumed ones, or add --since TIME if you know when \
+             consumers last received one: {}; then continue with {}",
+            command(format!("replay --from-lsn {} --keep-ids --yes", oldest.position)),
             AcceptGap
         ),
         None => hint!("the journal has no event of the last 7 days; continue with {}", AcceptGap),
