@@ -9,7 +9,7 @@
 //! the stream is in the built-in NATS server of `waljet serve`.
 
 use waljet_config::Config;
-use waljet_fault::Remedy::{AcceptGap, CatchUp, ConfirmOriginal, Other};
+use waljet_fault::Remedy::{AcceptGap, CatchUp, ConfirmOriginal, Init, Other};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Finding, counted, hint};
 use waljet_jetstream::Copier;
@@ -139,6 +139,8 @@ async fn lost_objects(relay: &RelayOptions, has_existed: bool) -> Result<Vec<Fau
         let is_lost = [SLOT_MISSING, SLOT_INVALIDATED, STREAM_MISSING, PUBLICATION_MISSING].contains(&fault.code);
         if is_lost && (has_existed || fault.action == Action::Gap) {
             lost.push(fault.asking_for(CatchUp));
+        } else if fault.code == SLOT_MISSING {
+            faults.push(fault.hint(hint!("no relay has used it, so there is nothing to repair; create it: {}", Init)));
         } else if fault.code != SLOT_ACTIVE {
             faults.push(fault);
         }
