@@ -356,7 +356,7 @@ impl VerifyReport {
             (
                 self.count(Difference::Changed) > 0 && is_own_stream,
                 "if you changed subjects, headers or templates in the configuration, or replaced another relay, set \
-                 --since to the time of that change"
+                 --since to the time of that change; a row that was updated after its commit differs, too"
                     .into(),
             ),
             (
