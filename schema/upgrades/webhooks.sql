@@ -199,11 +199,12 @@ CREATE TRIGGER announce_types AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON wa
     EXECUTE FUNCTION waljet.announce_public_types();
 CREATE TRIGGER forget_pause BEFORE UPDATE ON waljet.target
     FOR EACH ROW WHEN (NOT NEW.paused AND NEW.pause_note IS NOT NULL) EXECUTE FUNCTION waljet.forget_target_pause();
-CREATE TRIGGER mark_restricted BEFORE INSERT OR UPDATE ON waljet.target
+-- It must not fire for a row that an upsert only proposes. Its name makes it fire before `announce`.
+CREATE TRIGGER add_mark AFTER INSERT OR UPDATE ON waljet.target
     FOR EACH ROW WHEN (NOT NEW.configured AND NOT (NEW.private_types AND (NEW.all_tenants OR NEW.tenant_id IS NOT NULL)))
     EXECUTE FUNCTION waljet.mark_restricted_target();
 ALTER TABLE waljet.public_event_type ENABLE ALWAYS TRIGGER announce_types;
-ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER mark_restricted;
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER add_mark;
 REVOKE ALL ON FUNCTION waljet.announce_public_types(), waljet.mark_restricted_target(), waljet.forget_target_pause()
     FROM PUBLIC;
 -- The new objects get the owner of the others. Whoever reads the targets may read the list, and whoever adds targets
