@@ -37,10 +37,12 @@ BEGIN
         -- It gets the owner of the checkpoint, and the roles that read or write the checkpoint may do the same here.
         FOR statement IN
             SELECT format('GRANT %s ON waljet.covered_table TO %s',
-                CASE a.privilege_type WHEN 'UPDATE' THEN 'INSERT, UPDATE, DELETE' ELSE 'SELECT' END, a.grantee::regrole)
-            FROM pg_class c, aclexplode(c.relacl) a
+                CASE a.privilege_type WHEN 'UPDATE' THEN 'INSERT, UPDATE, DELETE' ELSE 'SELECT' END,
+                CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END)
+            FROM pg_class c, aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
             WHERE c.oid = to_regclass('waljet.checkpoint') AND a.privilege_type IN ('SELECT', 'UPDATE')
-                AND a.grantee NOT IN (0, c.relowner)
+                AND NOT (a.grantee = c.relowner AND pg_has_role(c.relowner, 'USAGE')
+                    AND has_schema_privilege(c.relowner, 'waljet', 'CREATE'))
             UNION ALL
             SELECT format('ALTER TABLE waljet.covered_table OWNER TO %s', c.relowner::regrole)
             FROM pg_class c

@@ -111,6 +111,12 @@ impl TableChanges {
         self.pending.iter().any(|(name, _)| name == table)
     }
 
+    /// Returns whether an operator has chosen the rows of a table that is not covered yet.
+    #[must_use]
+    pub fn is_decided(&self, table: &TableName) -> bool {
+        self.pending.iter().any(|(name, pending)| name == table && *pending != Pending::Empty)
+    }
+
     /// Returns whether only a catch-up that is still unfinished can have published rows of a table.
     #[must_use]
     pub fn is_new(&self, table: &TableName) -> bool {

@@ -88,11 +88,10 @@ pub fn prepare<'a>(
             return Err(fault);
         }
         let servers = Box::pin(RecoveryServers::read(config, options.compare)).await?;
-        let options = servers.with_pending_tables(options);
         // Another relay may have published the missing events while this one had no lock, so `Recovery::prepare` looks
         // for them again under the lock, and may find nothing to do.
         let owner = Arc::new(Box::pin(RecoveryLock::acquire(&servers.config)).await?);
-        let options = RecoveryOptions { compare: owner.compare(options.compare).await?, ..options };
+        let options = RecoveryOptions { compare: owner.compare(servers.compare(options.compare)).await?, ..options };
         let mut servers = servers.owned_by(Arc::clone(&owner), new_slot);
         let recovery = tokio::select! {
             biased;

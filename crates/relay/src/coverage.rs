@@ -23,7 +23,7 @@ pub fn read(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
     })
 }
 
-/// Like [`read`], and records the result. `config` must have all configured tables.
+/// Like [`read`], and records the result.
 pub fn update(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
     Box::pin(async move {
         let coverage = Coverage::read(&config.source).await?;

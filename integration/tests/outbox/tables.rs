@@ -6,6 +6,9 @@ use waljet_testbed::{Rig, wait_for};
 
 use super::events;
 
+/// The mark that stops release 0.7.0.
+const MARK: &str = "to_regproc('waljet.relay_uses_new_tables_waljet')";
+
 /// Sets up a relay for `public.outbox` and the outboxes of these tenants.
 async fn with_tenants(source: &str, tenants: &[&str]) -> Result<Rig> {
     let mut rig = newest().await?;
@@ -103,7 +106,8 @@ async fn a_dropped_table_stops_no_other(source: &str) -> Result<()> {
     ensure!(rig.polls() || !rig.log().contains("publishing the missing events"), "{}", rig.log());
     ensure!(good(&rig).await?.contains("table b.outbox was dropped"));
     succeeds(&rig, &["retention"]).await?;
-    succeeds(&rig, &["replay", "--from", "table", "--aggregate", "c/1"]).await?;
+    let dry_run = run_cli(&rig, &["replay", "--from", "table", "--aggregate", "c/1"]).await?;
+    ensure!(format!("{}{}", dry_run.out, dry_run.err).contains("events  4"), "{}{}", dry_run.out, dry_run.err);
 
     // A table that comes back under its name may be a restored one.
     create(&rig, "a").await?;
@@ -227,6 +231,7 @@ async fn a_table_that_is_empty_at_init_needs_no_answer_for_its_later_rows() -> R
         write(&rig, "a", &[1, 2]).await?;
         write(&rig, "public", &[1]).await?;
         until_passed(&rig, "a").await?;
+        fails(&rig, &["init", "--skip-existing"], 2, "config-conflict").await?.says(&["table a.outbox"]);
         restart(&mut rig).await?;
         write(&rig, "a", &[3]).await?;
         has(&rig, &[("public", &[1]), ("a", &[1, 2, 3])]).await?;
@@ -254,11 +259,31 @@ async fn excluded_rows_that_the_slot_still_has_are_not_published() -> Result<()>
     publish(&rig, "a").await?;
     write(&rig, "a", &[1, 2]).await?;
     configure(&mut rig, &["a"])?;
+    // The second answer replaces the first.
+    succeeds(&rig, &["init", "--skip-existing"]).await?;
+    until_true(&rig, &format!("{MARK} IS NOT NULL")).await?;
     succeeds(&rig, &["init", "--backfill", "--where", "payload = '2'"]).await?;
     write(&rig, "a", &[3]).await?;
     rig.start_relay()?;
     status_says(&rig, 0, "").await?;
+    until_true(&rig, &format!("{MARK} IS NULL")).await?;
     has(&rig, &[("a", &[2, 3])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_in_the_place_of_another_does_not_inherit_its_snapshot() -> Result<()> {
+    let mut rig = with_tenants("wal", &["a"]).await?;
+    create(&rig, "b").await?;
+    publish(&rig, "b").await?;
+    write(&rig, "b", &[1]).await?;
+    write(&rig, "a", &[1]).await?;
+    until_passed(&rig, "b").await?;
+    rig.relay()?.terminate(LIMIT)?;
+    // As after an upgrade.
+    sql_on(&rig, "DELETE FROM waljet.covered_table").await?;
+    configure(&mut rig, &["b"])?;
+    fails(&rig, &["init"], 2, "existing-rows").await?.says(&["table b.outbox"]);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

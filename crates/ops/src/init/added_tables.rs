@@ -3,22 +3,27 @@
 //! Such a table gets the same question as the first ones, unless it is empty. The command only records the answer. The
 //! relay keeps publishing its other tables, and then publishes the chosen rows with a catch-up.
 
+use waljet_config::error::CONFIG_CONFLICT;
 use waljet_fault::{counted, hint};
-use waljet_job::{Failure, Job};
+use waljet_job::{Failure, Job, halt};
+use waljet_postgres::installation::existing_rows;
 use waljet_postgres::{TableChanges, TableName, Unread};
 use waljet_relay::{RelayOptions, coverage, takeover};
 
 use super::{InitRequest, InitStep, StepReporter, condition};
 
+/// The condition of a backfill without `--where`.
+const ALL_ROWS: &str = "true";
+
 /// What the flags of `waljet init` say about the rows of the added tables.
 #[derive(Debug)]
-pub enum AddedRows {
-    /// Nothing.
-    Undecided,
-    /// None is published.
-    Skip,
-    /// Those that meet this SQL condition are published.
-    Publish(String),
+pub struct AddedRows {
+    /// Whether there is `--backfill` or `--skip-existing`.
+    has_answer: bool,
+    /// The SQL condition for the rows that are published; `None` for no row.
+    published: Option<String>,
+    /// Whether an operator has typed the answer.
+    is_command: bool,
 }
 
 impl AddedRows {
@@ -27,20 +32,17 @@ impl AddedRows {
     pub fn take<'a>(relay: &'a mut RelayOptions, request: &'a mut InitRequest) -> Job<'a, Option<Self>> {
         Box::pin(async move {
             // The setup reports a database that it cannot use, and grants what the relay lacks.
-            let changes = coverage::read(relay).await.unwrap_or_default();
-            let is_added = !changes.pending.is_empty() || coverage::first_waiting(relay, &changes).is_some();
-            let rest = coverage::without(relay, &changes, &[Unread::Dropped]);
-            let answer = match (request.backfill, request.skip_existing) {
-                _ if !is_added => None,
-                (true, _) => Some(Self::Publish(request.condition.take().unwrap_or_else(|| "true".to_owned()))),
-                (false, true) => Some(Self::Skip),
-                (false, false) => Some(Self::Undecided),
-            };
-            if is_added {
+            let (true, Ok(changes)) = (coverage::applies(relay), coverage::read(relay).await) else { return Ok(None) };
+            let mut added = Self { has_answer: false, published: None, is_command: request.is_command };
+            if !changes.pending.is_empty() || coverage::first_waiting(relay, &changes).is_some() {
+                added.has_answer = request.backfill || request.skip_existing;
+                if request.backfill {
+                    added.published = Some(request.condition.take().unwrap_or_else(|| ALL_ROWS.to_owned()));
+                }
                 (request.backfill, request.skip_existing) = (false, false);
             }
-            *relay = rest;
-            Ok(answer)
+            *relay = coverage::without(relay, &changes, &[Unread::Dropped]);
+            Ok(Some(added))
         })
     }
 
@@ -48,34 +50,64 @@ impl AddedRows {
     pub fn record<'a>(self, relay: &'a RelayOptions, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
         Box::pin(async move {
             let changes = coverage::update(relay).await?;
-            let is_undecided = |name: &TableName| changes.unread.contains(&(name.clone(), Unread::Undecided));
-            let others = relay.tables().map(|(_, name)| name).filter(|name| !is_undecided(name));
-            let unread: Vec<_> = others.map(|name| (name.clone(), Unread::Undecided)).collect();
-            let is_asked = unread.len() < relay.source.tables.len();
-            let answer = match &self {
-                Self::Publish(condition) if is_asked => Some(Some(condition.as_str())),
-                Self::Skip if is_asked => Some(None),
-                _ => None,
-            };
-            if let Some(published) = answer {
-                let added = Box::new(coverage::narrowed(relay, TableChanges { unread, ..TableChanges::default() }));
-                if let Some(condition) = published {
-                    condition::check_sql(&added, condition).await?;
-                }
-                let excluded = takeover::record_added(relay, &added, published).await?;
-                let tables = added.table_names();
-                reporter
-                    .step(InitStep::Created(&format!("record of {} of {tables}", counted(excluded, "earlier row"))));
-                reporter.advise(&hint!(
-                    "the relay publishes all other rows of {tables}; restart it if its configuration lacked the table"
-                ));
+            // An earlier answer can be replaced as long as the relay does not read the table.
+            let takes_answer = |unread: Unread| matches!(unread, Unread::Undecided | Unread::Scheduled);
+            let is_asked =
+                |table: &TableName| changes.unread.iter().any(|(name, why)| name == table && takes_answer(*why));
+            match only(relay, is_asked).filter(|_| self.has_answer) {
+                Some(added) => self.record_answer(relay, &added, reporter).await?,
+                None if self.has_answer && self.is_command => self.reject_late_answer(relay, &changes).await?,
+                None => {}
             }
-            let is_open =
-                |unread: Unread| unread != Unread::Scheduled && (unread != Unread::Undecided || answer.is_none());
-            let open =
-                coverage::faults(relay, &changes).filter(|(unread, _)| is_open(*unread) && *unread != Unread::Dropped);
+            let is_open = |unread: Unread| match unread {
+                Unread::Dropped | Unread::Scheduled => false,
+                Unread::Undecided => !self.has_answer,
+                _ => true,
+            };
+            let open = coverage::faults(relay, &changes).filter(|(unread, _)| is_open(*unread));
             let open: Vec<_> = open.map(|(_, fault)| fault).collect();
             if open.is_empty() { Ok(()) } else { Err(Failure::usage(open)) }
         })
     }
+
+    async fn record_answer(
+        &self,
+        relay: &RelayOptions,
+        added: &RelayOptions,
+        reporter: &dyn StepReporter,
+    ) -> Result<(), Failure> {
+        if let Some(condition) = &self.published {
+            condition::check_sql(added, condition).await?;
+        }
+        let excluded = takeover::record_added(relay, added, self.published.as_deref()).await?;
+        let tables = added.table_names();
+        reporter.step(InitStep::Created(&format!("record of {} of {tables}", counted(excluded, "earlier row"))));
+        reporter.advise(&hint!(
+            "the relay publishes all other rows of {tables}; restart it if its configuration lacked the table"
+        ));
+        Ok(())
+    }
+
+    /// Fails if the answer is meant for rows that the relay may already be publishing, and could change which ones.
+    async fn reject_late_answer(&self, relay: &RelayOptions, changes: &TableChanges) -> Result<(), Failure> {
+        let wants_all = self.published.as_deref() == Some(ALL_ROWS);
+        let may_differ = |table: &TableName| changes.is_pending(table) && (!wants_all || changes.is_decided(table));
+        let Some(pending) = only(relay, may_differ) else { return Ok(()) };
+        let Some(rows) = existing_rows::find(&pending.source).await?.pop() else { return Ok(()) };
+        let what = format!(
+            "the flag was not applied to table {}: its rows are already decided on, or it was empty when it was added",
+            rows.table
+        );
+        Err(Failure::usage([
+            halt(CONFIG_CONFLICT, what).hint("omit the flag: the relay may be publishing these rows now")
+        ]))
+    }
+}
+
+/// Returns the options for only some tables, or `None` if there is no such table.
+fn only(relay: &RelayOptions, is_wanted: impl Fn(&TableName) -> bool) -> Option<Box<RelayOptions>> {
+    let others = relay.tables().filter(|(_, name)| !is_wanted(name));
+    let unread: Vec<_> = others.map(|(_, name)| (name.clone(), Unread::Undecided)).collect();
+    (unread.len() < relay.source.tables.len())
+        .then(|| Box::new(coverage::narrowed(relay, TableChanges { unread, ..TableChanges::default() })))
 }

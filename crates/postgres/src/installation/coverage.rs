@@ -14,7 +14,10 @@
 //! | is new, and has no rows or a recorded decision | [`Pending`] |
 //! | is new otherwise | [`Unread`] |
 //!
-//! A format 15 checkpoint has no records. A listed table then has the name that is configured at its position.
+//! A format 15 checkpoint has no records. A listed table that is gone then had the name that is configured at its
+//! position.
+//!
+//! Release 0.7.0 would apply the snapshot to a new table, so a mark (see `schema/README.md`) stops it while there is one.
 
 use std::collections::{HashMap, HashSet};
 
@@ -24,6 +27,7 @@ use waljet_fault::{Fault, hint};
 use waljet_pgoutput::Oid;
 use waljet_pipeline::error::EXISTING_ROWS;
 use waljet_pipeline::poll::POLLED;
+use waljet_schema::dollar_quoted;
 
 use super::earlier_rows::Recording;
 use super::existing_rows::IS_READABLE;
@@ -33,7 +37,7 @@ use crate::error::{self, POLL_XID, PRIVILEGE, PUBLICATION_TABLE, TABLE_MISSING, 
 use crate::options::{Pending, SourceOptions, SourceTable, TableChanges, TableName, Unread};
 use crate::setup::polling::objects::is_prepared;
 use crate::setup::publication::{Published, tables_of};
-use crate::sql::{array_literal, quote_literal};
+use crate::sql::{array_literal, quote_ident, quote_literal};
 
 /// The table of the records, in schema `waljet`.
 pub(crate) const TABLE: &str = "covered_table";
@@ -75,6 +79,7 @@ struct Stored {
     /// The OIDs of the polled tables.
     polled: Option<Vec<u32>>,
     records: Vec<Record>,
+    has_mark: bool,
 }
 
 impl Stored {
@@ -90,9 +95,12 @@ impl Stored {
         let sql = format!(
             "SELECT json_build_object('publication', publication, 'polled', array_remove({}::oid[], NULL)::bigint[], 'records', ARRAY( \
                SELECT json_build_object('name', outbox_name, 'oid', outbox::bigint, 'state', state, \
-                 'is_early', (not_before > confirmed_lsn) IS TRUE) FROM waljet.{TABLE} WHERE slot = c.slot)) \
+                 'is_early', (not_before > confirmed_lsn) IS TRUE) FROM waljet.{TABLE} WHERE slot = c.slot), \
+             'has_mark', EXISTS (SELECT FROM pg_proc WHERE proname = {}::name \
+               AND pronamespace = to_regnamespace('waljet'))) \
              FROM waljet.checkpoint c WHERE slot = {} AND publication IS NOT NULL",
             if flag(&schema, "may_poll") { "tables" } else { "NULL" },
+            quote_literal(&mark_name(slot)),
             quote_literal(slot)
         );
         let Some(json) = as_owner(control, &sql).await? else { return Ok(None) };
@@ -128,6 +136,8 @@ pub struct Coverage {
     obsolete: Vec<String>,
     /// The fingerprint in the checkpoint, and the same without the dropped tables.
     fingerprints: Option<(String, String)>,
+    /// Whether the mark has to be created or dropped.
+    mark: Option<bool>,
 }
 
 impl Coverage {
@@ -156,7 +166,7 @@ impl Coverage {
         let (mut coverage, mut new) = (Self::default(), Vec::new());
         for (index, (table, found)) in source.tables.iter().zip(found).enumerate() {
             let named = by_name.remove(&*table.name.quoted());
-            let at_position = listed.get(index).filter(|oid| stored.records.is_empty() && !configured.contains(*oid));
+            let at_position = listed.get(index).filter(|oid| stored.records.is_empty() && gone.contains(*oid));
             let record = named.cloned().or_else(|| Some(Record::new(&table.name, *at_position?, COVERED)));
             let is_listed = |record: &Record| record.state == COVERED && listed.contains(&record.oid);
             let dropped = record.as_ref().filter(|record| gone.contains(&record.oid));
@@ -180,6 +190,10 @@ impl Coverage {
             coverage.outdated.extend(wanted.filter(|wanted| Some(wanted) != named));
         }
         Box::pin(coverage.add_new(control, source, &new, &stored.records)).await?;
+        // These tables are configured, too.
+        source.changes.unread.iter().for_each(|(name, _)| _ = by_name.remove(&*name.quoted()));
+        let needs_mark = !new.is_empty();
+        coverage.mark = (needs_mark != stored.has_mark).then_some(needs_mark);
         let is_obsolete = |record: &&Record| {
             gone.contains(&record.oid) || listed.contains(&record.oid) && configured.contains(&record.oid)
         };
@@ -265,6 +279,9 @@ impl Coverage {
                 "UPDATE waljet.checkpoint SET publication = {after} WHERE slot = {slot} AND publication = {before} \
                  RETURNING NULL"
             ));
+        }
+        if let Some(is_needed) = self.mark {
+            source.connect.rows("mark that the relay has new tables", &mark_sql(&source.slot, is_needed)).await?;
         }
         for statement in statements {
             let control = source.connect.acquire().await?;
@@ -362,6 +379,23 @@ fn without_tables(fingerprint: &str, tables: &[Oid]) -> Option<String> {
     let is_kept = |entry: &&str| !tables_of(entry).iter().any(|oid| tables.contains(oid));
     let rest = entries.split(' ').filter(is_kept).collect::<Vec<_>>().join(" ");
     (!rest.is_empty() && rest != entries).then(|| rest + mark)
+}
+
+fn mark_name(slot: &str) -> String {
+    format!("relay_uses_new_tables_{slot}")
+}
+
+/// Returns the statement that creates or drops the mark. If the relay's role may not do that, `waljet init` does it.
+fn mark_sql(slot: &str, is_needed: bool) -> String {
+    let function = format!("waljet.{}()", quote_ident(&mark_name(slot)));
+    let statement = if is_needed {
+        format!("CREATE FUNCTION {function} RETURNS text LANGUAGE sql AS $$ SELECT '0.8.0' $$")
+    } else {
+        format!("DROP FUNCTION IF EXISTS {function}")
+    };
+    // Another process may make the same change at the same time.
+    let ignored = "insufficient_privilege OR duplicate_function OR unique_violation OR read_only_sql_transaction";
+    format!("DO {}", dollar_quoted(&format!("BEGIN {statement}; EXCEPTION WHEN {ignored} THEN NULL; END")))
 }
 
 fn upsert(rows: &str) -> String {

@@ -38,16 +38,13 @@ pub fn check<'a>(
     Box::pin(async move {
         let control = database.acquire().await?;
         // A table that the role may not create is either optional, or reported by another check.
-        let is_new = |table: &TableName| {
-            format!(
-                " OR {} AND {} IS NULL AND coalesce((SELECT has_schema_privilege(oid, 'CREATE') FROM pg_namespace \
-                 WHERE nspname = {}), has_database_privilege(current_database(), 'CREATE'))",
-                includes(&control, &table.schema),
-                table.oid(),
-                quote_literal(&table.schema)
-            )
-        };
-        let condition = format!("NOT pg_is_in_recovery() AND (false{})", tables.iter().map(is_new).collect::<String>());
+        let condition = format!(
+            "NOT pg_is_in_recovery() AND EXISTS (SELECT FROM {} listed WHERE listed.oid IS NULL AND {} \
+             AND coalesce((SELECT has_schema_privilege(s.oid, 'CREATE') FROM pg_namespace s WHERE nspname = listed.schema), \
+               has_database_privilege(current_database(), 'CREATE')))",
+            TableName::listed(tables),
+            includes(&control, "listed.schema")
+        );
         let found = find(&control, &condition, own_slot).await?;
         control.keep_open();
         found.map_or(Ok(()), |found| Err(refusal(&found, "tables", &print)))
@@ -63,19 +60,18 @@ pub(super) async fn check_upgrade(control: &ControlConnection, part: Part) -> Re
         _ => "schema consumer",
     };
     let what = format!("tables and columns of the upgrade of part {}", part.name);
-    let found = find(control, &includes(control, "waljet"), None).await?;
+    let found = find(control, &includes(control, "'waljet'"), None).await?;
     found.map_or(Ok(()), |found| Err(refusal(&found, &what, &command(print))))
 }
 
-/// Returns the SQL condition that publication `p` includes every table of a schema.
+/// Returns the SQL condition that publication `p` includes every table of a schema, whose name is given as SQL.
 fn includes(control: &ControlConnection, schema: &str) -> String {
     if control.version < 150_000 {
         return "p.puballtables".to_owned();
     }
     format!(
         "(p.puballtables OR EXISTS (SELECT FROM pg_publication_namespace JOIN pg_namespace n ON n.oid = pnnspid \
-         WHERE pnpubid = p.oid AND nspname = {}))",
-        quote_literal(schema)
+         WHERE pnpubid = p.oid AND nspname = {schema}))"
     )
 }
 

@@ -19,7 +19,7 @@ use waljet_job::now;
 use waljet_pipeline::journal::Recorder;
 use waljet_pipeline::poll::LeaseClaim;
 use waljet_pipeline::restore::catch_up::{
-    Compare, KeptSlot, RecoveryBackend, RecoveryOptions, ServerState, SlotPosition, TableSnapshot,
+    Compare, KeptSlot, RecoveryBackend, ServerState, SlotPosition, TableSnapshot,
 };
 use waljet_pipeline::{IdDigest, OutboxTable, ReplaySelection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
@@ -181,22 +181,11 @@ impl<Lock> RecoveryServers<Lock> {
         stored.map(|stored| if is_new { Visible::nothing(stored.after) } else { stored.clone() })
     }
 
-    /// Adapts the options of a catch-up to the tables that it adds.
-    pub(super) fn with_pending_tables(&self, options: RecoveryOptions) -> RecoveryOptions {
-        let pending = &self.config.source.changes.pending;
-        let has_returned = pending.iter().any(|(_, pending)| *pending == Pending::Returned);
-        let is_decided = |name: &TableName| pending.iter().any(|(other, why)| other == name && *why != Pending::Empty);
-        let is_ordered = |(table, name): (&OutboxTable, _)| table.columns.sequence.is_some() || is_decided(name);
-        RecoveryOptions {
-            // The snapshot shows both the published rows of such a table, and those that it has received since.
-            compare: match options.compare {
-                Compare::Unconfirmed if has_returned => Compare::Uncovered,
-                compare => compare,
-            },
-            // As at a first backfill, the operator has asked for these rows in whatever order they can be read.
-            is_attended: options.is_attended || !pending.is_empty() && self.config.tables().all(is_ordered),
-            ..options
-        }
+    /// Returns which rows the catch-up must compare. If a table returns to the relay, the snapshot shows both its
+    /// published rows and those that it has received since.
+    pub(super) fn compare(&self, wanted: Compare) -> Compare {
+        let has_returned = self.config.source.changes.pending.iter().any(|(_, why)| *why == Pending::Returned);
+        if wanted == Compare::Unconfirmed && has_returned { Compare::Uncovered } else { wanted }
     }
 
     /// Describes, for each table, the rows that a catch-up reads. `stored` is a PostgreSQL snapshot whose visible rows

@@ -127,7 +127,12 @@ impl<O> Rows for RecoveryServers<O> {
             self.outbox_tables(stored).into_iter().zip(&self.config.outbox.tables)
         {
             let is_missing = |row_id: &str| is_missing(IdDigest::of(&event_ids.event_id(row_id)));
+            let uncertain = missing.uncertain_aggregates;
             rows.count_missing((&table.columns, filter), is_missing, &mut missing).await?;
+            // As at a first backfill, the operator has asked for these rows in whatever order they can be read.
+            if self.config.source.changes.is_decided(&rows.table) {
+                missing.uncertain_aggregates = uncertain;
+            }
         }
         Ok(missing)
     }

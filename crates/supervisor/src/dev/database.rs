@@ -126,8 +126,9 @@ impl<'a> DevDatabase<'a> {
             has_sent_rows |= installation.has_other_columns(table).await?;
         }
         let backfill = is_new && !status.is_declared_copy() && !has_sent_rows;
-        let request = InitRequest { backfill, skip_existing: !backfill, without_index: true, ..InitRequest::default() };
-        let start = init::init(config, &request, reporter).await?;
+        let mut request =
+            InitRequest { backfill, skip_existing: !backfill, without_index: true, ..InitRequest::default() };
+        let start = Box::pin(set_up_relay(config, &mut request, reporter)).await?;
         for database in &config.dispatch.options.databases {
             init::subscribers::check_consumer(database, Some(&source.slot)).await?;
             init::unless_outdated(init::consumer(database, &Roles::default(), reporter).await)?;
@@ -218,4 +219,19 @@ impl<'a> DevDatabase<'a> {
             sleep(DATABASE_POLL_INTERVAL).await;
         }
     }
+}
+
+/// Runs `waljet init`, whose request also decides on the rows of added tables.
+async fn set_up_relay(
+    config: &Config,
+    request: &mut InitRequest,
+    reporter: &dyn StepReporter,
+) -> Result<Start, Failure> {
+    let mut config = Box::new(config.clone());
+    let added_rows = init::AddedRows::take(&mut config.relay, request).await?;
+    let start = init::init(&config, request, reporter).await?;
+    if let Some(added_rows) = added_rows {
+        added_rows.record(&config.relay, reporter).await?;
+    }
+    Ok(start)
 }
