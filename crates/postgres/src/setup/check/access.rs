@@ -10,7 +10,7 @@ use waljet_fault::{Check, Fault};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::options::{Messages, SourceOptions, TableName};
-use crate::sql::quote_literal;
+use crate::sql::array_literal;
 
 /// The tables of schema `waljet` that hold events, each with the column that has their content. If that name is empty,
 /// the privilege to read any column counts.
@@ -75,12 +75,12 @@ fn joined<'a>(rows: impl Iterator<Item = &'a SimpleQueryRow>, column: &str) -> S
 ///   replication does not need the `CONNECT` privilege.
 fn query(outboxes: &[(TableName, String)], has_messages: bool) -> String {
     let own = OWN_TABLES.map(|(name, column)| (TableName::new("waljet", name), column.to_owned()));
-    let row = |(table, column): &(TableName, String)| format!("({}, {})", table.oid(), quote_literal(column));
-    let named = outboxes.iter().chain(&own).map(row).collect::<Vec<_>>().join(", ");
+    let named = TableName::listed(outboxes.iter().chain(&own).map(|(table, _)| table));
+    let contents = array_literal(outboxes.iter().chain(&own).map(|(_, column)| Some(column.as_str())));
     format!(
         "SET LOCAL jit = off;
         WITH RECURSIVE tree (oid, content) AS (
-            SELECT * FROM (VALUES {named}) named
+            SELECT named.oid, ({contents}::text[])[place::integer] FROM {named} named
             UNION SELECT inhrelid, content FROM pg_inherits JOIN tree ON inhparent = tree.oid),
         tables AS (
             SELECT c.oid, relnamespace, relrowsecurity, format('%I.%I', nspname, relname) AS name, attnum
