@@ -22,24 +22,24 @@ def without_values(error: BaseException) -> str:
 
 def for_log(error: BaseException) -> BaseException:
     """Returns the error, or a copy with the same tracebacks if it refers to an error of the database."""
-    related = list(islice(_related(error), MOST_ERRORS))
-    if all(_message_of_server(inner) is None for inner in related):
+    if all(_message_of_server(inner) is None for inner in islice(_related(error), MOST_ERRORS)):
         return error
     last: BaseException | None = None
-    for inner in reversed(related):
+    for inner in reversed(list(islice(_related(error, with_suppressed=False), MOST_ERRORS))):
         kind = type(type(inner).__name__, (Exception,), {"__module__": type(inner).__module__})
         copy: BaseException = kind(without_values(inner)).with_traceback(inner.__traceback__)
         copy.__cause__, last = last, copy
     return last or error
 
 
-def _related(error: BaseException) -> Iterator[BaseException]:
-    """Yields the error, and then its members and causes, the outer ones first."""
+def _related(error: BaseException, *, with_suppressed: bool = True) -> Iterator[BaseException]:
+    """Yields the error, and then its members and causes, the outer ones first. `from None` suppresses a cause."""
     found = [error]
     for one in found:
         yield one
         members = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
-        for inner in *members, one.__cause__ or one.__context__:
+        context = one.__context__ if with_suppressed or not one.__suppress_context__ else None
+        for inner in *members, one.__cause__ or context:
             if inner is not None and not any(inner is other for other in found):
                 found.append(inner)
 
