@@ -52,7 +52,8 @@ pub(super) async fn read(
     let newest = growing_column(sample).map(|column| quote_ident(&column.name));
     clauses.extend(newest.iter().map(|column| format!("ORDER BY sampled.{column} DESC LIMIT {NEWEST_ROWS}")));
     clauses.extend(page_clauses(&control, &context, sample).await?);
-    let queries: String = clauses.iter().map(|clause| format!("{select} {clause};")).collect();
+    // One statement has one snapshot. Otherwise a row that a poller updates meanwhile would be sampled twice.
+    let queries = Vec::from_iter(clauses.iter().map(|clause| format!("({select} {clause})"))).join(" UNION ALL ");
     let sql = format!("SET LOCAL enable_tidscan = on; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; {queries}");
 
     let hint = |fault| sample.name.hint_select(fault, connect.user());
