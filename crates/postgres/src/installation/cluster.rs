@@ -9,7 +9,7 @@ use waljet_fault::{Action, Fault};
 
 use super::Installation;
 use crate::connect::identify::SYSTEM_ID;
-use crate::connect::row::text;
+use crate::connect::row::parsed;
 use crate::sql::quote_literal;
 
 /// The key prefix of a confirmation. No slot name has a slash.
@@ -39,24 +39,27 @@ impl Installation {
         if !self.has("checkpoint") {
             return Ok(Vec::new());
         }
-        // Compare in Rust, so that no cast of the table's owner can run.
-        let sql = format!("SELECT slot, system_id, {SYSTEM_ID} AS present FROM ONLY waljet.checkpoint");
-        let rows = match self.control.rows("compare the checkpoints with the cluster", &sql).await {
-            Err(fault) if fault.action != Action::Retry => return Ok(Vec::new()),
-            rows => rows?,
+        let context = "compare the checkpoints with the cluster";
+        let read = async {
+            let present = parsed(&self.control.row(context, &format!("SELECT {SYSTEM_ID} AS id")).await?, "id")?;
+            let sql = "SELECT string_agg(format('%s %s', system_id, slot), E'\\n') FROM ONLY waljet.checkpoint";
+            Ok::<(u64, _), Fault>((present, self.control.value_as_owner(context, &["checkpoint"], sql).await?))
         };
-        let (here, elsewhere): (Vec<_>, Vec<_>) =
-            rows.iter().partition(|row| text(row, "system_id") == text(row, "present"));
-        let confirmed: Vec<_> = here.iter().filter_map(|row| text(row, "slot").strip_prefix(ORIGINAL)).collect();
-        let elsewhere = elsewhere
-            .into_iter()
-            .filter(|row| !text(row, "slot").contains('/') && !confirmed.contains(&text(row, "system_id")));
+        let (present_id, listed) = match read.await {
+            Err(fault) if fault.action != Action::Retry => return Ok(Vec::new()),
+            read => read?,
+        };
+        let rows = listed.iter().flat_map(|lines| lines.lines()).filter_map(|line| line.split_once(' '));
+        let (here, elsewhere): (Vec<_>, Vec<_>) = rows.partition(|(system_id, _)| system_id.parse() == Ok(present_id));
+        let confirmed: Vec<_> = here.iter().filter_map(|(_, slot)| slot.strip_prefix(ORIGINAL)).collect();
+        let elsewhere =
+            elsewhere.into_iter().filter(|(system_id, slot)| !slot.contains('/') && !confirmed.contains(system_id));
         let mut found: Vec<_> = elsewhere
-            .map(|row| ForeignCheckpoint {
-                slot: text(row, "slot").to_owned(),
-                is_own: text(row, "slot") == self.slot,
-                system_id: text(row, "system_id").parse().unwrap_or_default(),
-                present_id: text(row, "present").parse().unwrap_or_default(),
+            .map(|(system_id, slot)| ForeignCheckpoint {
+                slot: slot.to_owned(),
+                is_own: slot == self.slot,
+                system_id: system_id.parse().unwrap_or_default(),
+                present_id,
             })
             .collect();
         found.sort_by_key(|checkpoint| (!checkpoint.is_own, checkpoint.slot.clone()));
