@@ -44,7 +44,7 @@ impl Production {
         settings.iter().try_for_each(|(key, value)| rig.set(key, value))?;
         let init = run_cli_with(&rig, &[("WALJET_POSTGRES__URL", &rig.postgres.url())], &INIT).await?;
         ensure!(init.code == 0, "{}", init.err);
-        sql_on(&rig, "INSERT INTO waljet.public_event_type VALUES ('order.*')").await?;
+        sql_on(&rig, "INSERT INTO waljet.public_event_type VALUES ('order.*'), ('report.*')").await?;
         sql_on(&rig, &format!("INSERT INTO waljet.target (name, url) VALUES ('acme', '{}')", endpoint.url("acme")))
             .await?;
         rig.start_relay_with(&["run", "--with", "dispatch,deliver"])?;

@@ -35,8 +35,7 @@ async fn replace_slot(rig: &Rig) -> Result<String> {
     sql_on(rig, "SELECT pg_drop_replication_slot('waljet')").await?;
     let since = server_time(&connect(&rig.postgres.url()).await?).await?;
     insert(rig, 1..=2).await?;
-    let created = run(rig, "slot create").await?;
-    ensure!(created.code == 0, "{}", created.err);
+    sql_on(rig, "SELECT pg_create_logical_replication_slot('waljet', 'pgoutput')").await?;
     Ok(since)
 }
 

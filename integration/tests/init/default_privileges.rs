@@ -39,7 +39,7 @@ async fn new_tables_are_private(mut rig: Rig) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     client.batch_execute(DEFAULTS).await?;
     rig.set("postgres.url", &rig.postgres.url().replace("postgres@", "owner@"))?;
-    let with_init = ["init", "--partitioned", "--with", "dispatch,deliver", "--producer", "shop"];
+    let with_init = ["init", "--partitioned", "--with", "dispatch,deliver", "--producer", "shop", "--timers"];
     let plan = printed(&rig, &[&with_init[..], &["--print"]].concat()).await?;
     // A transaction that has written cannot create a slot.
     let plan: Vec<&str> = plan.lines().filter(|line| !line.contains("pg_create_logical_replication_slot")).collect();
