@@ -77,16 +77,21 @@ async fn the_first_checkpoint_has_a_gap_if_a_relay_ran_before() -> Result<()> {
     rig.init().await?;
     rig.set("checkpoint.store", "postgres")?;
     rig.set("postgres.source", "poll")?;
-    // First only the slot shows it, then only the stream.
-    for (name, last) in [("waljet", 5), ("renamed", 10)] {
-        insert(&rig, last - 4..=last).await?;
-        rig.set("postgres.slot", name)?;
-        let printed = run_cli(&rig, &["init"]).await?;
-        ensure!(printed.code == 0 && printed.err.contains("waljet repair --yes"), "{}", printed.err);
-        run_ends(&mut rig, 4, "gap-pending").await?;
-        catch_up(&mut rig, last.into()).await?;
-        rig.relay()?.terminate(LIMIT)?;
-    }
+    // Only the slot shows it.
+    insert(&rig, 1..=5).await?;
+    let printed = run_cli(&rig, &["init"]).await?;
+    ensure!(printed.code == 0 && printed.err.contains("waljet repair --yes"), "{}", printed.err);
+    run_ends(&mut rig, 4, "gap-pending").await?;
+    catch_up(&mut rig, 5).await?;
+    rig.relay()?.terminate(LIMIT)?;
+
+    // Under another name, only the stream shows it, and its events may be another relay's.
+    insert(&rig, 6..=10).await?;
+    rig.set("postgres.slot", "renamed")?;
+    let asked = run_cli(&rig, &["init"]).await?;
+    ensure!(asked.code == 2 && asked.err.contains("already has events from waljet"), "{}", asked.err);
+    let backfill = run_cli(&rig, &["init", "--backfill"]).await?;
+    ensure!(backfill.code == 0, "{}", backfill.err);
     rig.compare().await?.check()
 }
 

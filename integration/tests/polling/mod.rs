@@ -30,7 +30,7 @@ fn url(role: &str, port: u16) -> String {
 async fn init_for_role(rig: &mut Rig, port: u16) -> Result<()> {
     sql_on(rig, "CREATE ROLE relay LOGIN; CREATE ROLE shop LOGIN").await?;
     rig.set("postgres.url", &url("relay", port))?;
-    let args = ["init", "--grant-to", "relay", "--producer", "shop"];
+    let args = ["init", "--grant-to", "relay", "--producer", "shop", "--timers"];
     let done = run_cli_with(rig, &[("WALJET_POSTGRES__URL", &url("postgres", port))], &args).await?;
     ensure!(done.code == 0 && !done.err.contains("warning"), "{}{}", done.out, done.err);
     ensure!(count(rig, "pg_roles WHERE rolname = 'relay' AND rolreplication").await? == 0);

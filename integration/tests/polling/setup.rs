@@ -97,11 +97,10 @@ async fn init_prepares_a_table_that_has_rows_and_a_backfill_publishes_them() -> 
     let change = "ALTER TABLE outbox DROP xid, ALTER seq SET CACHE 20, ADD filler text DEFAULT repeat('x', 700), SET (fillfactor = 10)";
     sql_on(&rig, &format!("{change}; {}", events("1", 1, 4_200))).await?;
     fails(&rig, &["init"], 1, "poll-xid").await?.fix(&rig).await?;
-    let printed = run_cli(&rig, &["init"]).await?;
-    ensure!(printed.code == 0 && printed.err.contains("waljet init --backfill"), "{}", printed.err);
+    fails(&rig, &["init"], 2, "existing-rows").await?.hints(&["waljet init --backfill"]);
+    done(&rig, &["init", "--backfill"]).await?;
     ensure!(good(&rig).await?.contains("has an index on xid"));
     assert_eq!(count(&rig, "pg_sequences WHERE cache_size > 1").await?, 0);
-    done(&rig, &["init", "--backfill"]).await?;
     all_stored(&rig).await?;
 
     sql_on(&rig, &format!("DELETE FROM waljet.checkpoint; {}", events("2", 1, 3))).await?;

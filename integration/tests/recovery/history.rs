@@ -449,7 +449,7 @@ async fn a_changed_publication_does_not_hide_that_the_stream_was_recreated() -> 
     broker(&rig).await?.delete_stream(STREAM).await?;
     rig.init().await?;
     sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE outbox; ALTER PUBLICATION waljet ADD TABLE outbox").await?;
-    run_ends(&mut rig, 4, "stream-went-back").await?.hints(&["waljet repair --yes"]);
+    run_ends(&mut rig, 4, "refill-refused").await?.says(&["the stream is new"]).hints(&["waljet repair --yes"]);
     rig.start_relay_with(&["run", "--catch-up"])?;
     complete(&rig, 0).await
 }
