@@ -2884,6 +2884,10 @@ IF installed = 0 THEN EXECUTE $sql$
 -- Triggers run in the order of their names. So before a row of waljet.target is written, "authorize" runs first, then
 -- "carry_over", "check_values" and "complete".
 
+-- It must not fire for a row that an upsert only proposes. Its name makes it fire before `announce`.
+CREATE TRIGGER add_mark AFTER INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW WHEN (NOT NEW.configured AND NOT (NEW.private_types AND (NEW.all_tenants OR NEW.tenant_id IS NOT NULL)))
+    EXECUTE FUNCTION waljet.mark_restricted_target();
 CREATE TRIGGER announce AFTER INSERT OR UPDATE OR DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.announce_target();
 CREATE TRIGGER announce_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.announce_target();
 CREATE TRIGGER announce_types AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON waljet.public_event_type
@@ -2900,9 +2904,6 @@ CREATE TRIGGER forget_pause BEFORE UPDATE ON waljet.target
     FOR EACH ROW WHEN (NOT NEW.paused AND NEW.pause_note IS NOT NULL) EXECUTE FUNCTION waljet.forget_target_pause();
 CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
-CREATE TRIGGER mark_restricted BEFORE INSERT OR UPDATE ON waljet.target
-    FOR EACH ROW WHEN (NOT NEW.configured AND NOT (NEW.private_types AND (NEW.all_tenants OR NEW.tenant_id IS NOT NULL)))
-    EXECUTE FUNCTION waljet.mark_restricted_target();
 CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
 CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
 CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
@@ -2912,7 +2913,7 @@ ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER complete, ENABLE ALWAYS TRIGGER 
 ALTER TABLE waljet.target
     ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
 ALTER TABLE waljet.public_event_type ENABLE ALWAYS TRIGGER announce_types;
-ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER mark_restricted;
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER add_mark;
 $sql$; END IF;
 
 EXECUTE $sql$
@@ -3206,11 +3207,12 @@ CREATE TRIGGER announce_types AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON wa
     EXECUTE FUNCTION waljet.announce_public_types();
 CREATE TRIGGER forget_pause BEFORE UPDATE ON waljet.target
     FOR EACH ROW WHEN (NOT NEW.paused AND NEW.pause_note IS NOT NULL) EXECUTE FUNCTION waljet.forget_target_pause();
-CREATE TRIGGER mark_restricted BEFORE INSERT OR UPDATE ON waljet.target
+-- It must not fire for a row that an upsert only proposes. Its name makes it fire before `announce`.
+CREATE TRIGGER add_mark AFTER INSERT OR UPDATE ON waljet.target
     FOR EACH ROW WHEN (NOT NEW.configured AND NOT (NEW.private_types AND (NEW.all_tenants OR NEW.tenant_id IS NOT NULL)))
     EXECUTE FUNCTION waljet.mark_restricted_target();
 ALTER TABLE waljet.public_event_type ENABLE ALWAYS TRIGGER announce_types;
-ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER mark_restricted;
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER add_mark;
 REVOKE ALL ON FUNCTION waljet.announce_public_types(), waljet.mark_restricted_target(), waljet.forget_target_pause()
     FROM PUBLIC;
 -- The new objects get the owner of the others. Whoever reads the targets may read the list, and whoever adds targets
