@@ -38,7 +38,7 @@ async fn commands_that_read_take_the_only_slot_and_the_others_name_it() -> Resul
     ensure!(count(&rig.postgres.url(), "pg_replication_slots").await? == 1);
 
     // A second slot may be wanted. If it is not, the hint keeps the one that has the position.
-    terminal.run("waljet init --slot waljet")?;
+    terminal.run("waljet init --slot waljet --skip-existing")?;
     sql_on(&rig, printed(&terminal.try_run("waljet check")?.1, "SELECT pg_drop")?).await?;
     until_true(&rig, "SELECT array_agg(slot_name) = '{my_slot}' FROM pg_replication_slots").await
 }
@@ -97,6 +97,6 @@ async fn a_command_polls_like_the_only_relay_and_chooses_none_of_two() -> Result
     let (_, output) = terminal.try_run("WALJET_ADMIN__LISTEN=off WALJET_OUTBOX__TABLE=more waljet run")?;
     ensure!(output.contains(NAMED), "{output}");
 
-    terminal.run("WALJET_POSTGRES__SOURCE=poll waljet --slot second init")?;
+    terminal.run("WALJET_POSTGRES__SOURCE=poll waljet --slot second init --skip-existing")?;
     says(&terminal, "waljet check", 3, &["add --slot my_slot or --slot second"]).map(drop)
 }
