@@ -190,6 +190,11 @@ impl Coverage {
             coverage.outdated.extend(wanted.filter(|wanted| Some(wanted) != named));
         }
         Box::pin(coverage.add_new(control, source, &new, &stored.records)).await?;
+        // Once there are records, a position no longer identifies a dropped table that the caller has left out.
+        if stored.records.is_empty() {
+            let left_out = source.changes.dropped.iter().map(|(table, oid)| Record::new(&table.name, oid.0, COVERED));
+            coverage.outdated.extend(left_out);
+        }
         // These tables are configured, too.
         source.changes.unread.iter().for_each(|(name, _)| _ = by_name.remove(&*name.quoted()));
         let needs_mark = !new.is_empty();
