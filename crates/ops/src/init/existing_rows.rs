@@ -265,7 +265,7 @@ async fn question(
         Some(rows) => format!("has {rows} or more rows"),
         None => format!("may have rows that role {:?} cannot read", relay.source.connect.user()),
     };
-    let mut what = format!("table {table} {rows}, and waljet cannot tell whether their events have been published");
+    let mut what = format!("table {table} {rows}, and waljet cannot tell which events have been published");
     if has_events {
         what.push_str(&format!("; stream {:?} already has events from waljet", relay.stream.stream));
     }
