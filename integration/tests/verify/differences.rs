@@ -32,6 +32,7 @@ async fn each_difference_is_found(mut rig: Rig) -> Result<()> {
     sql_on(&rig, include_str!("../../../migrations/0001_outbox.up.sql")).await?;
     // There is no slot yet, so this row is never sent.
     commit(&rig, 98, 98).await?;
+    assert_eq!(run_cli(&rig, &["init", "--skip-existing"]).await?.code, 0);
     rig.up().await?;
     // With another id, it is not one of the rows that `init` has recorded, which are never missing.
     sql_on(&rig, &format!("UPDATE outbox SET id = '{}'", id(99))).await?;
