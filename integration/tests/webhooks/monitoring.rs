@@ -87,7 +87,8 @@ async fn a_trace_reaches_the_request_and_nothing_shows_its_path_or_its_headers()
     shown.iter().for_each(|text| assert!(!text.contains("hunter2"), "{text}"));
 
     // Whoever can write the table cannot lead the headers to another URL.
-    world.update(&format!("configured = false, url = '{}'", world.receiver.url("other"))).await?;
+    let (exempt, other) = ("private_types = true, all_tenants = true", world.receiver.url("other"));
+    world.update(&format!("configured = false, {exempt}, url = '{other}'")).await?;
     let request = wait_for("a request to the other URL", LIMIT, async || world.requests("other").pop()).await?;
     assert_eq!(request.header("authorization"), "");
     Ok(())
