@@ -151,7 +151,7 @@ def test_a_backfill_warns_of_excluded_unsent_rows_and_its_hint_publishes_them(
         team.write(due_in)
     team.sql(change)
     output = team.run(f'waljet init --backfill --where "{condition}"')
-    assert warning in warnings(output) and "waljet ignores due times" in warnings(output), output
+    assert warning in warnings(output) and "waljet does not delay rows" in warnings(output), output
     assert team.published() == [1, 2, 3, 4]
 
     hint = re.search(r"start the relay: .* with (waljet slot .*), then (waljet init .*)", output)
