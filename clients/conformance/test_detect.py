@@ -221,7 +221,6 @@ RELAYS = {
         lambda r: ("shop.all", {"City": r["city"]}, r["payload"]),
         columns=SERIAL + ", city text",
         row=lambda n: event(n, city=["Bern", "Zürich"][n % 2]),
-        differences={"header City"},
     ),
 }
 
