@@ -315,6 +315,10 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
         if is_only_source {
             in_templates.extend(&header_template_columns);
         }
+        let table = format!("{schema}.{name}");
+        in_templates.extend(route.template_of(&table).json_columns());
+        let mut optional = header_template_columns.clone();
+        optional.extend(route.json_columns_of(&table));
         let column = |key: &str| column_names(&values.text(&format!("{section}.columns.{key}"))).current;
         let column_if = |key: &str| Some(column_names(&values.text_if(&format!("{section}.columns.{key}"))?).current);
         let columns = Columns {
@@ -335,8 +339,8 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
             time_zone: (values.text_if(&format!("{section}.time_zone")))
                 .or_else(|| values.text_if("outbox.time_zone"))
                 .and_then(|name| TimeZone::named(&name)),
-            further: extra_columns(route, headers, &format!("{schema}.{name}")),
-            optional_in_templates: header_template_columns.difference(&in_templates).map(ToString::to_string).collect(),
+            further: extra_columns(route, headers, &table),
+            optional_in_templates: optional.difference(&in_templates).map(ToString::to_string).collect(),
             in_templates: in_templates.into_iter().map(str::to_owned).collect(),
             earlier: renamed_columns(values, &section),
         };
@@ -349,8 +353,10 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
     let mut members: BTreeSet<String> = BTreeSet::new();
     if let Some(prefix) = &message_prefix {
         members.extend(extra_columns(route, headers, &format!("message:{prefix}")));
-        let is_extra = |name: &&&str| Columns::waljet().required().all(|field| field != **name);
-        members.extend(header_template_columns.iter().filter(is_extra).map(ToString::to_string));
+        let is_extra = |name: &&str| Columns::waljet().required().all(|field| field != *name);
+        // Those members cannot be objects, so `{json.COLUMN.KEY}` reads only the payload and the headers of a message.
+        let whole_columns = headers.templates.iter().flat_map(|header| header.value.whole_columns());
+        members.extend(whole_columns.filter(is_extra).map(str::to_owned));
     }
     OutboxOptions { tables, message_members: members.into_iter().collect(), message_prefix, ..OutboxOptions::default() }
 }

@@ -183,6 +183,13 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
         let what = "expected another prefix than \"waljet\", which is reserved for the relay's own messages";
         faults.push(values.invalid_value("outbox.message_prefix", what));
     }
+    if let Some(origin) = values.text_if("outbox.message_prefix").map(|prefix| format!("message:{prefix}"))
+        && route(values).is_ok_and(|route| route.needs_table(&origin))
+    {
+        let what = "a logical message has no table, but its subject would need {schema} or {table}";
+        let hint = format!("add a first [[route.rules]] section with table = {origin:?}, and a subject without them");
+        faults.push(values.conflict_because("outbox.message_prefix", what).hint(hint));
+    }
     for path in tables.iter().map(|(section, _)| format!("{section}.time_zone")) {
         if values.text_if(&path).is_some_and(|name| TimeZone::named(&name).is_none()) {
             faults.push(values.invalid_value(&path, "expected the name of a time zone, such as UTC or Europe/Berlin"));

@@ -128,11 +128,27 @@ mod tests {
             ("headers = { text = ['A: 1'], columns = ['a:A'] }", "headers.text", "headers.columns"),
             ("headers = { text = ['Event-Type: a'], event_type = true }", "headers.text", "headers.event_type"),
             ("headers.text = ['Aggregate-Id: 1']", "headers.text", "outbox.columns.aggregate_id"),
+            ("route.subject = '{schema}.events'", "route.subject", "unless route.subjects is set"),
+            ("route.subject = 'a.{commit_time}'", "route.subject", "found \"commit_time\""),
+            ("route.subject = 'a.{table}'\noutbox.message_prefix = 'm'", "outbox.message_prefix", "has no table"),
             ("route.subject = '{aggregate_type}.events'", "route.subject", "unless route.subjects is set"),
         ] {
             let faults: Vec<String> = read_back(text).err().unwrap().iter().map(Fault::summary).collect();
             assert!(matches!(&faults[..], [one] if one.starts_with(key) && one.contains(cause)), "{text}: {faults:?}");
         }
+    }
+
+    #[test]
+    fn a_json_column_is_read_for_subjects_and_is_required_unless_only_a_rule_uses_it() {
+        let text = "outbox.message_prefix = 'm'\nheaders.text = ['A: {json.headers.a}']\n[route]\n\
+            subject = 'a.{schema}.{json.meta.a}'\nrules = [{ table = 'message:m', subject = 'a.b' }, \
+            { event_type = 'x', subject = 'a.{json.rare.a}' }]";
+        let outbox = read_back(text).unwrap().relay.outbox;
+        let columns = &outbox.tables[0].columns;
+        assert_eq!(columns.in_templates, ["meta"]);
+        assert_eq!(columns.optional_in_templates, ["headers", "rare"]);
+        // As additional columns, they would be copied for each event, and make a message with headers a dead letter.
+        assert!(columns.further.is_empty() && outbox.message_members.is_empty());
     }
 
     #[test]

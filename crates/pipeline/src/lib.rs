@@ -89,6 +89,7 @@ pub use diagnosis::{BrokerView, StoredEvent, StreamMark, StreamSample, pending_g
 pub use id_digest::{IdDigest, KnownRows};
 pub use identity::{Confirmed, Identity, LastCommit, Resume};
 pub use message::column_template::{ColumnTemplate, ColumnTemplateError, HeaderTemplate};
+pub use message::commit_times::CommitTimes;
 pub use message::compose::{MessageOptions, preview, samples};
 pub(crate) use message::event::OutboxEvent;
 pub use message::event_id::EventIds;

@@ -4,6 +4,7 @@
 pub mod binary;
 pub mod cloud_event;
 pub(crate) mod column_template;
+pub(crate) mod commit_times;
 pub(crate) mod compose;
 pub(crate) mod event;
 pub(crate) mod event_id;
@@ -15,6 +16,7 @@ pub mod omitted;
 pub(crate) mod options;
 pub(crate) mod outbound;
 pub(crate) mod outbox;
+mod placeholder;
 pub(crate) mod restorer;
 pub(crate) mod route;
 pub mod row_headers;

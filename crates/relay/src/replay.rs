@@ -296,7 +296,7 @@ pub fn routed(mut config: RelayOptions, template: &str) -> Result<RelayOptions, 
             .hint("begin with fixed text and put fields in braces, such as replay.{aggregate_type}.{event_type}")
     })?;
     config.stream.subject_space = config.route.subject_space();
-    config.outbox = config.outbox.with_further_columns(&config.route.columns_of(""));
+    config.outbox = config.outbox.with_columns_of(&config.route);
     Ok(config)
 }
 

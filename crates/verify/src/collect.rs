@@ -11,7 +11,7 @@ use waljet_event::{History, Position, Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_jetstream::{ForeignId, StreamMessage};
 use waljet_job::Reporter;
-use waljet_pipeline::{AssemblerStep, OutboundMessage};
+use waljet_pipeline::{AssemblerStep, CommitTimes, OutboundMessage};
 use waljet_postgres::ScannedRow;
 
 use super::digest::{self, HeaderDigest, header_lines};
@@ -42,6 +42,8 @@ pub(super) struct Collector {
     pub(super) has_subjects: bool,
     /// Whether payloads are inside CloudEvents.
     pub(super) structured: bool,
+    /// Where templates put the commit time, which a row does not know.
+    pub(super) commit_times: CommitTimes,
     /// The database histories (cluster and timeline) from which the messages come.
     pub(super) histories: Vec<History>,
     /// Finds the rows of another relay's messages that have no id header.
@@ -72,7 +74,8 @@ impl Collector {
         if let AssemblerStep::Event(message) = &row.step
             && self.other_relay
         {
-            self.pairing.add_row(message, digest::of_json(self.data(&message.payload)))?;
+            let body = digest::of_json(&self.commit_times.blank_body(self.data(&message.payload)));
+            self.pairing.add_row(message, body)?;
         }
         let (kind, entry) = match row.step {
             AssemblerStep::Event(message) if row.selected => (EntryKind::Row, self.expected_entry(&message)),
@@ -102,8 +105,8 @@ impl Collector {
 
     /// Returns the entry for the message that a row should have.
     fn expected_entry(&self, message: &OutboundMessage) -> SortEntry {
-        let mut digest = HeaderDigest::default();
-        header_lines(message.headers.as_str()).for_each(|(name, value)| digest.add(name, value));
+        let (mut digest, block) = (HeaderDigest::default(), self.commit_times.blank_headers(message.headers.as_str()));
+        header_lines(&block).for_each(|(name, value)| digest.add(name, value));
         let data = if self.structured { digest.open_envelope(&message.payload) } else { &message.payload };
         // Validate here too, not only in `message`: the row always has the schema's version, but the header is
         // optional.
@@ -120,7 +123,7 @@ impl Collector {
         let content = self.content(data, Some((subject, digest)));
         SortEntry {
             id: String::from(&*message.id),
-            metadata: self.compares_metadata.then(|| Metadata::new(subject, message.headers.as_str())),
+            metadata: self.compares_metadata.then(|| Metadata::new(subject, &block)),
             key: digest::of(message.key),
             subject: self.subjects.as_ref().map_or(0, |_| digest::of(message.subject.as_str().as_bytes())),
             content: Some(content),
@@ -135,6 +138,7 @@ impl Collector {
         let stored_at = message.stored_at;
         let block =
             std::str::from_utf8(message.headers).map_or_else(|_| String::from_utf8_lossy(message.headers), Into::into);
+        let block = self.commit_times.blank_headers(&block);
         let (mut event, mut digest) = (EventHeaders::default(), HeaderDigest::default());
         for (name, value) in header_lines(&block) {
             digest.add(name, value);
@@ -243,6 +247,7 @@ impl Collector {
 
     /// Computes the digests that are compared. For another relay, only the payload counts.
     fn content(&self, data: &[u8], subject_and_headers: Option<(Option<&[u8]>, HeaderDigest)>) -> Content {
+        let data = &*self.commit_times.blank_body(data);
         let payload =
             if self.compares_json() || self.follows_other_relay { digest::of_json(data) } else { digest::of(data) };
         match subject_and_headers.filter(|_| !self.other_relay) {

@@ -17,7 +17,7 @@ use waljet_fault::{Action, Fault, Hint, counted, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, Expiry, StreamMessage, expiry, open_stream, read_in_bulk};
 use waljet_job::{Failure, Job, Reporter, halt};
-use waljet_pipeline::CloudEventMode;
+use waljet_pipeline::{CloudEventMode, CommitTimes};
 use waljet_postgres::error::POLL_SEQUENCE;
 use waljet_postgres::{
     RowTime, ScanOptions, TableScan, end_of_wal, last_position, polling_faults, presence, server_time, switch_points,
@@ -101,8 +101,9 @@ async fn read_and_compare(
     report.other_relay = !matches!(against, Against::Own);
     let structured =
         config.headers.cloud_events.as_ref().is_some_and(|events| events.mode == CloudEventMode::Structured);
+    let (other_relay, commit_times) = (report.other_relay, CommitTimes::of(&config.message_options()));
     let collector =
-        Collector { schemas, other_relay: report.other_relay, compares_metadata, structured, ..Collector::default() };
+        Collector { schemas, other_relay, compares_metadata, structured, commit_times, ..Collector::default() };
     let limits = ComparisonLimits {
         span: options.since.map_or(i64::MIN, |since| since.0)..options.until.map_or(i64::MAX, |until| until.0),
         overdue: before(began, options.max_lag).0,

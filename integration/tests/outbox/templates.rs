@@ -127,6 +127,110 @@ async fn polling_renders_the_same_bytes_on_the_oldest_servers() -> Result<()> {
     Ok(())
 }
 
+/// The schemas of two tenants, each with its token in a subject.
+const TENANTS: [(&str, &str); 2] = [("acme", "acme"), ("b.v. x", "b%2Ev%2E%20x")];
+
+/// Writes event `id`. The tenants take turns, and the second one has the odd ids.
+async fn insert_for_tenant(rig: &Rig, id: usize, region: &str) -> Result<()> {
+    let (schema, _) = TENANTS[id % 2];
+    let payload = format!(r#"{{"to": {{"region": "{region}"}}, "total": {id}.50}}"#);
+    sql_on(rig, &format!(r#"INSERT INTO "{schema}".outbox (id, payload) VALUES ('e{id}', '{payload}')"#)).await
+}
+
+/// Checks the message of event `id`, and returns the time in its body.
+fn assert_of_tenant(message: &Message, id: usize) -> Result<&str> {
+    let ((schema, token), time) = (TENANTS[id % 2], header(message, "X-At").context("no time")?);
+    assert_eq!(message.subject.as_str(), format!("outbox.{token}.outbox.eu"));
+    assert_eq!(header(message, "X-From"), Some(&*format!("{schema}/outbox/eu")));
+    assert_eq!(message.payload, format!(r#"{{"tenant":"{schema}","total":{id}.50,"meta":{{"at":"{time}"}}}}"#));
+    Ok(time)
+}
+
+async fn every_path_names_the_table_a_member_and_the_commit_time(mut rig: Rig, source: &str) -> Result<()> {
+    for (schema, _) in TENANTS {
+        let table = format!(
+            r#"CREATE SCHEMA "{schema}"; CREATE TABLE "{schema}".outbox (id text PRIMARY KEY, payload jsonb,
+                aggregate_type text DEFAULT 'order', aggregate_id text DEFAULT gen_random_uuid(),
+                event_type text DEFAULT 'paid', created_at timestamptz DEFAULT now(),
+                seq bigint GENERATED ALWAYS AS IDENTITY, xid xid8 NOT NULL DEFAULT pg_current_xact_id())"#
+        );
+        sql_on(&rig, &table).await?;
+    }
+    let body = r#"{"tenant":"{schema}","total":"{json.payload.total}","meta":{"at":"{commit_time}"}}"#;
+    rig.set("postgres.source", source)?;
+    rig.set("outbox.table", "acme.outbox")?;
+    rig.set("outbox.body", body)?;
+    rig.set_raw("outbox.tables", &format!(r#"[{{ table = '"b.v. x".outbox', body = '{body}' }}]"#))?;
+    rig.set("route.subject", "outbox.{schema}.{table}.{json.payload.to.region}")?;
+    rig.set_raw("headers.text", "['X-From: {schema}/{table}/{json.payload.to.region}', 'X-At: {commit_time}']")?;
+    insert_for_tenant(&rig, 0, "eu").await?;
+    succeeds(&rig, "init --backfill").await?;
+    rig.start_relay()?;
+    insert_for_tenant(&rig, 1, "eu").await?;
+    events(&rig, 2).await?;
+    insert_for_tenant(&rig, 2, "eu").await?;
+    events(&rig, 3).await?;
+
+    // The subject needs the member, and gets it from the edited payload.
+    insert_for_tenant(&rig, 3, "").await?;
+    wait_for_dead_letters(&rig, 1, 0).await?;
+    let edit = r#"{"to": {"region": "eu"}, "total": 3.50}"#;
+    let file = rig.log_path().with_file_name("payload.json");
+    std::fs::write(&file, edit)?;
+    succeeds(&rig, &format!("dead-letters edit 1 --payload {} --reason test", file.display())).await?;
+    succeeds(&rig, "dead-letters retry 1 --wait 1m").await?;
+    sql_on(&rig, &format!(r#"UPDATE "b.v. x".outbox SET payload = '{edit}' WHERE id = 'e3'"#)).await?;
+
+    rig.relay()?.terminate(LIMIT)?;
+    insert_for_tenant(&rig, 4, "eu").await?;
+    if source == "poll" {
+        rig.start_relay()?;
+        events(&rig, 5).await?;
+        rig.relay()?.terminate(LIMIT)?;
+    } else {
+        slot_free(&rig).await?;
+        sql_on(&rig, &format!("SELECT pg_drop_replication_slot('{SLOT}')")).await?;
+        succeeds(&rig, "repair --yes").await?;
+    }
+    let published = events(&rig, 5).await?;
+    ensure!(succeeds(&rig, "trace e1").await?.contains("outbox.b%2Ev%2E%20x.outbox.eu"));
+
+    waljet_integration::broker(&rig).await?.delete_stream(waljet_testbed::STREAM).await?;
+    succeeds(&rig, "repair --yes").await?;
+    succeeds(&rig, "replay --id e1 --from journal --yes").await?;
+    succeeds(&rig, "replay --id e2 --from table --yes").await?;
+    let refilled = events(&rig, 7).await?;
+    for (id, (first, again)) in published.iter().zip(&refilled).enumerate() {
+        assert_eq!(Some(assert_of_tenant(first, id)?), header(first, "Waljet-Commit-Time"));
+        assert_eq!(assert_of_tenant(again, id)?, assert_of_tenant(first, id)?);
+    }
+    assert_eq!(assert_of_tenant(&refilled[5], 1)?, assert_of_tenant(&published[1], 1)?);
+    // The table does not have the commit time, so this copy has the time of its replay.
+    assert_ne!(assert_of_tenant(&refilled[6], 2)?, assert_of_tenant(&published[2], 2)?);
+
+    // `verify` ignores the commit time, but not the member next to it.
+    succeeds(&rig, "verify").await?;
+    sql_on(&rig, r#"UPDATE acme.outbox SET payload = payload || '{"total": 9}' WHERE id = 'e0'"#).await?;
+    let report: serde_json::Value = serde_json::from_str(&run_cli(&rig, &["verify", "--json"]).await?.out)?;
+    assert_eq!(report["changed"], 1, "{report}");
+
+    // A replay's own subject may need a column that the relay's templates do not read.
+    sql_on(&rig, r#"ALTER TABLE acme.outbox ADD meta json DEFAULT '{"a": "b"}'"#).await?;
+    succeeds(&rig, "replay --id e4 --subject outbox.again.{schema}.{json.meta.a} --yes").await?;
+    assert_eq!(events(&rig, 8).await?[7].subject.as_str(), "outbox.again.acme.b");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_table_a_member_and_the_commit_time_are_rendered_on_every_path_with_a_slot() -> Result<()> {
+    every_path_names_the_table_a_member_and_the_commit_time(newest().await?, "wal").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_table_a_member_and_the_commit_time_are_rendered_on_every_path_with_polling() -> Result<()> {
+    every_path_names_the_table_a_member_and_the_commit_time(newest().await?, "poll").await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_that_cannot_be_rendered_is_a_dead_letter_until_it_is_edited() -> Result<()> {
     let mut rig = with_orders(newest().await?).await?;

@@ -164,7 +164,7 @@ pub(super) const KEYS: &[Key] = &[
         "outbox.body",
         ValueKind::Text,
         "A [template](messages.md#templates) for the message body: a JSON document whose strings can contain \
-         `{column.NAME}`. By default, the body is the payload.",
+         placeholders such as `{column.NAME}`. By default, the body is the payload.",
     ),
     key(
         "outbox.null_key",
@@ -304,9 +304,10 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::Text,
         "outbox.{aggregate_type}.{event_type}",
         "The subject template. The available placeholders, written in braces, are `id`, `aggregate_type`, \
-         `aggregate_id`, `event_type`, `tenant_id`, `schema_version`, `column.NAME` for any other column, and \
-         `header.NAME` for a header of the row. `{partition:N}` divides the aggregates into N partitions, and expands \
-         to the partition number. The first token must be literal, unless `route.subjects` is set.",
+         `aggregate_id`, `event_type`, `tenant_id`, `schema_version`, `column.NAME` for any other column, \
+         `json.COLUMN.KEY` for a [member of a JSON column](messages.md#members-of-a-json-column), `header.NAME` for a \
+         header of the row, and `schema` and `table` for the [event's table](messages.md#the-events-table). \
+         `{partition:N}` divides the aggregates into N partitions, and expands to the partition number. The first token must be literal, unless `route.subjects` is set.",
     ),
     unset(
         "route.subjects",

@@ -1,4 +1,4 @@
-//! Templates that build a message body or a header value from constants and columns.
+//! Templates that build a message body or a header value from constants and placeholders.
 //!
 //! A template is parsed once into literal text and placeholders. Rendering concatenates them, so no JSON tree is built
 //! for an event, and the bytes of an embedded payload do not change.
@@ -10,6 +10,8 @@ mod tests;
 use std::mem::take;
 
 pub(crate) use self::render::{ColumnType, ColumnValue};
+use crate::message::json;
+use crate::message::placeholder::ValueSource;
 use crate::message::row_headers::{self, HeaderError};
 
 /// The maximum length of a template, in bytes.
@@ -22,6 +24,8 @@ const MAX_DEPTH: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColumnTemplate {
     parts: Vec<TemplatePart>,
+    /// The JSON path of each string that contains `{commit_time}`. The path of a text template is empty.
+    pub(super) time_paths: Vec<Vec<String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,12 +43,12 @@ enum TemplatePart {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Segment {
     Literal(String),
-    Column(Placeholder),
+    Placeholder(Placeholder),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Placeholder {
-    column: String,
+    source: ValueSource,
     format: Format,
 }
 
@@ -83,7 +87,10 @@ pub enum ColumnTemplateError {
     #[error("a brace in a string is not part of a placeholder; write {{{{ or }}}} for a literal brace")]
     Brace,
     /// The text between two braces is not a placeholder.
-    #[error("expected {{column.NAME}}, {{column.NAME:text}} or {{column.NAME:json}}, found {{{0}}}")]
+    #[error(
+        "expected {{column.NAME}} or {{json.COLUMN.KEY}}, optionally with :text or :json, or {{schema}}, {{table}} or \
+         {{commit_time}}, found {{{0}}}"
+    )]
     Placeholder(String),
     /// The name of an object member has a placeholder.
     #[error("member names are constants, but {0} has a placeholder")]
@@ -137,16 +144,25 @@ impl ColumnTemplate {
             let segments = segments(&string)?;
             parts.push(TemplatePart::Literal(take(&mut literal)));
             parts.push(match segments.as_slice() {
-                [Segment::Column(placeholder)] => TemplatePart::Value(placeholder.clone()),
+                [Segment::Placeholder(placeholder)] => TemplatePart::Value(placeholder.clone()),
                 _ => TemplatePart::String(segments),
             });
         }
         parts.push(TemplatePart::Literal(literal));
-        Ok(Self { parts })
+        Ok(Self { parts, time_paths: time_paths(source).map_err(not_json)? })
     }
 
-    /// Returns the column of each placeholder.
+    /// Returns the columns that the placeholders read.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
+        self.sources().filter_map(ValueSource::column)
+    }
+
+    /// Returns the columns of the `{column.NAME}` placeholders.
+    pub fn whole_columns(&self) -> impl Iterator<Item = &str> {
+        self.sources().filter(|source| matches!(source, ValueSource::Column(_))).filter_map(ValueSource::column)
+    }
+
+    pub(crate) fn sources(&self) -> impl Iterator<Item = &ValueSource> {
         self.parts.iter().flat_map(|part| {
             let (value, segments) = match part {
                 TemplatePart::Literal(_) => (None, &[][..]),
@@ -155,9 +171,9 @@ impl ColumnTemplate {
             };
             let within = segments.iter().filter_map(|segment| match segment {
                 Segment::Literal(_) => None,
-                Segment::Column(placeholder) => Some(placeholder),
+                Segment::Placeholder(placeholder) => Some(placeholder),
             });
-            value.into_iter().chain(within).map(|placeholder| placeholder.column.as_str())
+            value.into_iter().chain(within).map(|placeholder| &placeholder.source)
         })
     }
 }
@@ -174,7 +190,9 @@ impl HeaderTemplate {
         if !row_headers::is_value(source) {
             return Err(HeaderError::ControlCharacter(name).into());
         }
-        Ok(Self { name, value: ColumnTemplate { parts: vec![TemplatePart::Text(segments(source)?)] } })
+        let segments = segments(source)?;
+        let time_paths = Vec::from_iter(has_commit_time(&segments).then(Vec::new));
+        Ok(Self { name, value: ColumnTemplate { parts: vec![TemplatePart::Text(segments)], time_paths } })
     }
 
     /// Parses `Name: JSON template`.
@@ -186,6 +204,24 @@ impl HeaderTemplate {
         let (name, source) = split_header(line)?;
         Ok(Self { name, value: ColumnTemplate::json(source)? })
     }
+
+    pub(super) fn is_text(&self) -> bool {
+        matches!(self.value.parts[..], [TemplatePart::Text(_)])
+    }
+}
+
+fn has_commit_time(segments: &[Segment]) -> bool {
+    segments.iter().any(|segment| matches!(segment, Segment::Placeholder(of) if of.source == ValueSource::CommitTime))
+}
+
+/// Returns the path of each string with `{commit_time}` in a JSON template whose depth was checked.
+fn time_paths(template: &str) -> serde_json::Result<Vec<Vec<String>>> {
+    let text = serde_json::from_str::<String>(template).unwrap_or_default();
+    let mut paths = Vec::from_iter(segments(&text).is_ok_and(|segments| has_commit_time(&segments)).then(Vec::new));
+    for (key, child) in json::children(template)? {
+        paths.extend(time_paths(child.get())?.into_iter().map(|rest| [vec![key.clone()], rest].concat()));
+    }
+    Ok(paths)
 }
 
 fn check_length(source: &str) -> Result<(), ColumnTemplateError> {
@@ -213,7 +249,7 @@ fn segments(mut rest: &str) -> Result<Vec<Segment>, ColumnTemplateError> {
         (inner, rest) =
             rest.strip_prefix('{').and_then(|open| open.split_once('}')).ok_or(ColumnTemplateError::Brace)?;
         segments.extend((!literal.is_empty()).then(|| Segment::Literal(take(&mut literal))));
-        segments.push(Segment::Column(
+        segments.push(Segment::Placeholder(
             placeholder(inner).ok_or_else(|| ColumnTemplateError::Placeholder(inner.to_owned()))?,
         ));
     }
@@ -224,14 +260,12 @@ fn segments(mut rest: &str) -> Result<Vec<Segment>, ColumnTemplateError> {
 
 /// Parses the text between two braces. Returns `None` if it is not a valid placeholder.
 fn placeholder(inner: &str) -> Option<Placeholder> {
-    let name = inner.strip_prefix("column.")?;
-    let (column, format) = match name.rsplit_once(':') {
-        None => (name, Format::Typed),
-        Some((column, "text")) => (column, Format::Text),
-        Some((column, "json")) => (column, Format::Json),
+    let (name, format) = match inner.rsplit_once(':') {
+        None => (inner, Format::Typed),
+        Some((name, "text")) => (name, Format::Text),
+        Some((name, "json")) => (name, Format::Json),
         Some(_) => return None,
     };
-    // In the configuration, a leading `=` marks a constant in place of a column.
-    let is_name = !column.is_empty() && !column.starts_with('=') && !column.contains(['{', '\0']);
-    is_name.then(|| Placeholder { column: column.to_owned(), format })
+    let source = ValueSource::named(name)?;
+    (format == Format::Typed || source.column().is_some()).then_some(Placeholder { source, format })
 }

@@ -13,11 +13,12 @@ use waljet_event::{OrderingKey, Position, Subject, Timestamp};
 use crate::message::cloud_event::Attributes;
 use crate::message::header_lines::{Stamp, Values, line};
 use crate::message::outbox::{Context, EventOrigin, TemplateInput, TemplateValues};
+use crate::message::placeholder::ValueSource;
 use crate::message::row_headers::RowHeader;
 use crate::message::{cloud_event, json, omitted, row_headers};
 use crate::{
-    CloudEventMode, DeadLetter, EventError, FromColumn, HeaderOptions, Headers, OutboundMessage, OutboxEvent,
-    OutboxOptions, PackedRow, RawEvent, Route,
+    CloudEventMode, ColumnTemplate, DeadLetter, EventError, FromColumn, HeaderOptions, Headers, OutboundMessage,
+    OutboxEvent, OutboxOptions, PackedRow, RawEvent, Route,
 };
 
 /// The size of an arena buffer. The texts of many messages share one buffer, and each message keeps a slice of it.
@@ -103,7 +104,14 @@ impl Composer {
         let (text, buffer) = (String::new(), BytesMut::new());
         let simple = headers.content_type.as_deref().is_none_or(is_plain)
             && headers.cloud_events.as_ref().is_none_or(|options| is_plain(&options.source));
-        Self { origins: EventOrigin::all(outbox), route, headers, simple, stamp: Stamp::default(), text, buffer }
+        let mut origins = EventOrigin::all(outbox);
+        let bodies = origins.iter().filter_map(|origin| origin.body.as_ref());
+        let templates = bodies.chain(headers.templates.iter().map(|header| &header.value));
+        // A dead letter has to remember its table, because there may be other tables by the time of its retry.
+        if templates.flat_map(ColumnTemplate::sources).any(ValueSource::names_table) || route.names_table() {
+            origins.iter_mut().for_each(EventOrigin::name_in_context);
+        }
+        Self { origins, route, headers, simple, stamp: Stamp::default(), text, buffer }
     }
 
     /// Creates the message of a dead letter that an operator retries, even if a rule drops its event; `subject`
@@ -153,10 +161,15 @@ impl Composer {
         let mut body = None;
         let (origin, mut event, texts_are_simple) = read_event(origins, row)?;
         let mut simple = *simple && texts_are_simple;
+        let input = || {
+            let (fields, values) = (row.columns(), row.template_values.as_deref());
+            TemplateInput { origin, fields, row: values, event: &event, commit_time: time }
+        };
+        let lookup = |source: &ValueSource| input().get(source);
         text.clear();
         match subject_by {
             SubjectBy::Given(subject) => text.push_str(route.admit(subject)?.as_str()),
-            _ if route.write(&event, &origin.name, subject_by == SubjectBy::RouteAlways, text)? => {}
+            _ if route.write((&event, &lookup), &origin.name, subject_by == SubjectBy::RouteAlways, text)? => {}
             _ => return Ok(ComposeOutcome::Dropped(event.id.to_owned())),
         }
         // `text` now holds the subject. The header lines follow it.
@@ -171,7 +184,7 @@ impl Composer {
         // The headers that come from additional columns, templates and CloudEvent attributes.
         let mut derived = column_headers(options, &event, &mut simple)?;
         if origin.body.is_some() || !options.templates.is_empty() {
-            body = render_templates(origin, options, (row, &event), &mut derived, &mut simple)?;
+            body = render_templates(options, &input(), &mut derived, &mut simple)?;
             // From here on, a rendered body counts as the payload, and is never NULL.
             event.payload = body.as_deref().or(event.payload);
         }
@@ -331,21 +344,19 @@ fn column_headers<'a>(
 /// not [simple](is_plain).
 #[inline(never)]
 fn render_templates<'a>(
-    origin: &EventOrigin,
     options: &'a HeaderOptions,
-    (row, event): (&PackedRow, &OutboxEvent<'_>),
+    input: &TemplateInput<'_>,
     headers: &mut Vec<RowHeader<'a>>,
     simple: &mut bool,
 ) -> Result<Option<Bytes>, EventError> {
-    let input = TemplateInput { origin, fields: row.columns(), row: row.template_values.as_deref(), event };
-    let lookup = |column: &str| input.get(column);
+    let lookup = |source: &ValueSource| input.get(source);
     for template in &options.templates {
         let Some(value) = template.render(&lookup)? else { continue };
         *simple &= is_plain(&value);
         headers.push((template.name.as_str().into(), value.into()));
     }
-    let capacity = event.payload.map_or(0, <[u8]>::len) + ENVELOPE_SIZE;
-    origin.body.as_ref().map(|template| template.body(&lookup, capacity)).transpose()
+    let capacity = input.event.payload.map_or(0, <[u8]>::len) + ENVELOPE_SIZE;
+    input.origin.body.as_ref().map(|template| template.body(&lookup, capacity)).transpose()
 }
 
 /// Adds a text to the buffer, and returns it as a slice.
@@ -386,7 +397,8 @@ pub fn samples<'a>(
         composer.origins.first().is_some_and(|origin| composer.route.template_of(&origin.name).is_column());
     let message = |(event, position, time): (&RawEvent, _, _)| {
         let subject = event.event_type.as_deref().filter(|_| needs_column && event.context.is_none());
-        let mut row = PackedRow::from(event);
+        let context = event.context.clone().or_else(|| composer.origins.first()?.context.clone());
+        let mut row = PackedRow::from(&RawEvent { context, ..event.clone() });
         let values = |origin: &EventOrigin| Box::new(TemplateValues::of_sample(&origin.columns, event));
         row.template_values = composer.origins.first().map(values);
         composer.message_of_row(row, position, time, subject.map(String::from_utf8_lossy).as_deref())

@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::message::column_template::{ColumnTemplate, HeaderTemplate};
 use crate::message::event_id::EventIds;
+use crate::message::route::Route;
 use crate::message::time_zone::{ColumnZone, TimeZone};
 
 /// The sources of events: rows of tables, and logical messages. Both are published in commit order.
@@ -50,17 +51,22 @@ impl OutboxOptions {
         self.tables.iter().chain(&self.unread)
     }
 
-    /// Adds additional columns, which need not exist in every table.
+    /// Adds the columns that the subjects of a route use. They need not exist in every table.
     #[must_use]
-    pub fn with_further_columns(mut self, columns: &[&str]) -> Self {
-        let lists = self.tables.iter_mut().map(|table| &mut table.columns.further);
-        for further in lists.chain([&mut self.message_members]) {
+    pub fn with_columns_of(mut self, route: &Route) -> Self {
+        let add = |known: &mut Vec<String>, columns: &[&str]| {
             for column in columns {
-                if !further.iter().any(|known| known == column) {
-                    further.push((*column).to_owned());
+                if !known.iter().any(|known| known == column) {
+                    known.push((*column).to_owned());
                 }
             }
+        };
+        let (columns, json_columns) = (route.columns_of(""), route.json_columns_of(""));
+        for table in &mut self.tables {
+            add(&mut table.columns.further, &columns);
+            add(&mut table.columns.optional_in_templates, &json_columns);
         }
+        add(&mut self.message_members, &columns);
         self
     }
 }
@@ -123,9 +129,9 @@ pub struct Columns {
     pub time_zone: Option<TimeZone>,
     /// Additional columns that are used in subjects or headers. If the table lacks one, its value is NULL.
     pub further: Vec<String>,
-    /// The columns that body and header templates use, and that the table must have.
+    /// The columns that body and header templates use, or whose members subjects use, and that the table must have.
     pub in_templates: Vec<String>,
-    /// Other columns that header templates use. If the table lacks one, its value is NULL.
+    /// Other such columns, of header templates and rules. If the table lacks one, its value is NULL.
     pub optional_in_templates: Vec<String>,
     /// Renamed columns, each with an earlier name. Rows that were written before have the earlier name. An empty
     /// earlier name means that such rows lack the column.

@@ -42,8 +42,8 @@ pub struct RawEvent<T = Bytes> {
     pub tenant_id: Option<T>,
     /// The version of the payload's schema.
     pub schema_version: Option<T>,
-    /// Further information that its message needs, as a JSON object: `table` if there are several origins, and
-    /// `columns`, an object of additional columns. `None` if there is none.
+    /// Further information that its message needs, as a JSON object: `table` if there are several origins or a
+    /// template names the table, and `columns`, an object of additional columns. `None` if there is none.
     pub context: Option<T>,
 }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use waljet_pgoutput::Oid;
 
 use super::{ColumnTemplate, Format, HeaderTemplate, Placeholder, Segment, TemplatePart};
+use crate::message::placeholder::Lookup;
 use crate::message::{json, row_headers};
 use crate::{EventError, TimeZone};
 
@@ -72,8 +73,11 @@ pub(crate) struct ColumnValue<'a> {
     pub(crate) zone: Option<&'a TimeZone>,
 }
 
-/// Returns the value of a column by its name, or `None` for NULL.
-type Lookup<'f, 'a> = &'f dyn Fn(&str) -> Result<Option<ColumnValue<'a>>, EventError>;
+impl<'a> ColumnValue<'a> {
+    pub(crate) fn of(column_type: ColumnType, text: impl Into<Cow<'a, str>>) -> Self {
+        Self { text: text.into(), column_type: Some(column_type), zone: None }
+    }
+}
 
 impl ColumnTemplate {
     /// Renders a message body. `capacity` is an estimate of its size.
@@ -88,7 +92,7 @@ impl ColumnTemplate {
         for part in &self.parts {
             match part {
                 TemplatePart::Literal(literal) => out.extend_from_slice(literal.as_bytes()),
-                TemplatePart::Value(placeholder) => match lookup(&placeholder.column)? {
+                TemplatePart::Value(placeholder) => match lookup(&placeholder.source)? {
                     Some(value) => placeholder.write_value(value, out)?,
                     None => out.extend_from_slice(b"null"),
                 },
@@ -108,17 +112,17 @@ impl ColumnTemplate {
 impl HeaderTemplate {
     /// Renders the header's value. Returns `None` if one of its columns is NULL.
     pub(crate) fn render(&self, lookup: Lookup<'_, '_>) -> Result<Option<String>, EventError> {
-        let is_text = matches!(self.value.parts[..], [TemplatePart::Text(_)]);
+        let is_text = self.is_text();
         // A NULL in any column omits the header, so report a control character only after all columns are checked.
         let mut column_with_control_character = None;
-        for column in self.value.columns() {
-            let Some(value) = lookup(column)? else { return Ok(None) };
+        for source in self.value.sources() {
+            let Some(value) = lookup(source)? else { return Ok(None) };
             if is_text && !row_headers::is_value(&value.text) {
-                column_with_control_character.get_or_insert(column);
+                column_with_control_character.get_or_insert(source);
             }
         }
-        if let Some(column) = column_with_control_character {
-            return Err(EventError::ControlCharacter(column.to_owned()));
+        if let Some(source) = column_with_control_character {
+            return Err(EventError::ControlCharacter(source.shown()));
         }
         let mut out = Vec::with_capacity(64);
         self.value.render(lookup, &mut out)?;
@@ -142,7 +146,7 @@ impl Placeholder {
             (Format::Typed, Some(ColumnType::Number)) => {
                 text.ends_with(|last: char| last.is_ascii_digit()) && json::is_valid(text.as_bytes())
             }
-            (Format::Typed, None) => return Err(EventError::NotInDeadLetter(self.column.clone())),
+            (Format::Typed, None) => return Err(EventError::NotInDeadLetter(self.source.shown())),
         };
         if is_json {
             out.extend_from_slice(text.as_bytes());
@@ -162,7 +166,7 @@ impl Placeholder {
             _ => text,
         };
         if self.format == Format::Json && !json::is_valid(text.as_bytes()) {
-            return Err(EventError::NotJson(self.column.clone(), "a template embeds it with :json"));
+            return Err(EventError::NotJson(self.source.shown(), "a template embeds it with :json"));
         }
         Ok(text)
     }
@@ -174,7 +178,7 @@ fn concatenate(segments: &[Segment], lookup: Lookup<'_, '_>) -> Result<Option<St
     for segment in segments {
         match segment {
             Segment::Literal(literal) => text.push_str(literal),
-            Segment::Column(placeholder) => match lookup(&placeholder.column)? {
+            Segment::Placeholder(placeholder) => match lookup(&placeholder.source)? {
                 Some(value) => text.push_str(&placeholder.text(value)?),
                 None => return Ok(None),
             },

@@ -156,6 +156,117 @@ fn formats_and_surrounding_text_decide_between_a_string_and_json() {
 }
 
 #[test]
+fn a_member_keeps_its_json_type_and_its_digits_and_is_null_if_it_is_missing() {
+    let document = r#" {"s": "first", "s": "a\"\u00e9", "n": 1.50, "o": {"a": [true, "[2]"]}, "z": null}"#;
+    for (template, expected) in [
+        (r#"["{json.value.s}","{json.value.n}","{json.value.o}"]"#, r#"["a\"é",1.50,{"a": [true, "[2]"]}]"#),
+        (r#"["{json.value.o.a.0}","{json.value.n:text}","{json.value.o.a.1:json}"]"#, r#"[true,"1.50",[2]]"#),
+        (r#""{json.value.s}/{json.value.n}""#, r#""a\"é/1.50""#),
+        (r#"["{json.value.x}","{json.value.s.x}","a{json.value.z}","{json.payload.x}"]"#, "[null,null,null,null]"),
+    ] {
+        for type_oid in [JSON, TEXT] {
+            assert_eq!(body(template, type_oid, document).unwrap(), expected, "{template}");
+        }
+    }
+    assert_eq!(body(r#""{json.value.a}""#, BYTEA, "\\x7b2261223a317d").unwrap(), "1");
+    assert_eq!(body(r#""{json.value.a}""#, TEXT, "").unwrap(), "null");
+    for invalid in ["text", r#"{"a": 1"#, r#"{"a": "\ud800"}"#] {
+        let error = body(r#""{json.value.a}""#, TEXT, invalid).unwrap_err();
+        assert!(matches!(&error, EventError::NotJson(column, _) if column == "value"), "{invalid}: {error}");
+    }
+}
+
+#[test]
+fn columns_and_keys_keep_their_meaning_if_they_look_like_other_placeholders() {
+    let template = r#"{"{table}":["{column.table}","{column.payload.a}","{schema}","{table}","{commit_time}"]}"#;
+    let columns =
+        [("payload", JSON, Some(&br#"{"a":1}"#[..])), ("table", INT8, Some(b"2")), ("payload.a", INT8, Some(b"3"))];
+    let (body, _) = TestRelay::new(template, Vec::new()).render(&columns).unwrap();
+    assert_eq!(body, r#"{"{table}":[2,3,"public","outbox","2000-01-01T00:00:00.000000Z"]}"#);
+}
+
+/// Returns a relay for an `outbox` table in each of these schemas.
+fn tenants(schemas: &[&str], subject: &str) -> TestRelay {
+    let (aggregate_type, aggregate_id, event_type) = ("=order".into(), "=42".into(), "=paid".into());
+    let in_templates = vec!["payload".into()];
+    let columns = Columns { aggregate_type, aggregate_id, event_type, in_templates, ..Columns::waljet() };
+    let table = |schema: &&str| OutboxTable {
+        schema: (*schema).into(),
+        name: "outbox".into(),
+        columns: columns.clone(),
+        json_only: false,
+        id_prefix: None,
+        body: None,
+    };
+    let outbox = OutboxOptions { tables: schemas.iter().map(table).collect(), ..OutboxOptions::default() };
+    TestRelay(Composer::new(&outbox, Route::new(subject, UnsafeToken::Escape).unwrap(), HeaderOptions::default()))
+}
+
+fn subject_of(mut relay: TestRelay, letter: &RawEvent) -> Result<String, EventError> {
+    relay.0.compose_dead_letter(letter, POSITION, Timestamp(0), None).map(|message| message.subject.to_string())
+}
+
+#[test]
+fn a_dead_letter_never_gets_the_name_of_another_table() {
+    let named = "o.{schema}.{table}";
+    // The schemas and the subject when the event failed, the schemas at its retry, and the subject that it then gets.
+    for (before, subject, after, expected) in [
+        (&["a"][..], named, &["a"][..], Some("o.a.outbox")),
+        (&["a"], named, &["b", "a"], Some("o.a.outbox")),
+        (&["a"], named, &["b"], Some("o.a.outbox")),
+        (&["a", "b"], "o.x", &["b", "c"], Some("o.a.outbox")),
+        (&["a.> b"], named, &["c", "a.> b"], Some("o.a%2E%3E%20b.outbox")),
+        (&["a"], "o.x", &["a"], Some("o.a.outbox")),
+        (&["a"], "o.x", &["b", "a"], None),
+        (&["a.b"], named, &["c"], None),
+    ] {
+        let letter = tenants(before, subject).pack(&[("payload", JSON, None)]).unwrap().into();
+        let expected = expected.map(str::to_owned).ok_or(EventError::UnknownTable);
+        assert_eq!(subject_of(tenants(after, named), &letter), expected, "{before:?} {after:?}");
+    }
+}
+
+#[test]
+fn a_member_is_one_token_of_the_subject_and_follows_an_edit_of_the_payload() {
+    let relay = || tenants(&["a"], "o.{json.payload.to.region}");
+    let letter = RawEvent::from(relay().pack(&[("payload", JSON, Some(b"{}"))]).unwrap());
+    let subject =
+        |payload: &str| subject_of(relay(), &RawEvent { payload: Some(payload.to_owned().into()), ..letter.clone() });
+    assert_eq!(subject(r#"{"to": {"region": "eu.>"}}"#).unwrap(), "o.eu%2E%3E");
+    for payload in ["{}", r#"{"to": {"region": ""}}"#] {
+        assert_eq!(
+            subject(payload).unwrap_err().to_string(),
+            "the subject needs json.payload.to.region, which is empty"
+        );
+    }
+    let omitted = format!("{}77{}", crate::omitted::PREFIX, crate::omitted::SUFFIX);
+    assert_eq!(subject(&omitted), Err(EventError::TooLarge("payload".into(), 77)));
+}
+
+#[test]
+fn only_the_strings_with_the_commit_time_are_blanked() {
+    let body = ColumnTemplate::json(r#"{"a": [1, {"at": "at {commit_time}"}], "b": "{{commit_time}}"}"#).ok();
+    let (schema, name, columns) = ("a".into(), "b".into(), Columns::waljet());
+    let tables = vec![OutboxTable { schema, name, columns, json_only: false, id_prefix: None, body }];
+    let templates = [
+        HeaderTemplate::text("A: {commit_time}"),
+        HeaderTemplate::json(r#"B: ["{commit_time}", "x"]"#),
+        HeaderTemplate::text("C: x"),
+    ];
+    let times = crate::CommitTimes::of(&crate::MessageOptions {
+        outbox: OutboxOptions { tables, ..OutboxOptions::default() },
+        route: Route::new("o.x", UnsafeToken::Escape).unwrap(),
+        headers: HeaderOptions { templates: templates.map(Result::unwrap).into(), ..HeaderOptions::default() },
+    });
+    assert_eq!(*times.blank_body(br#" {"b":"t", "a":[1,{"at": "t"}]}"#), *br#" {"b":"t", "a":[1,{"at": ""}]}"#);
+    for other in [&br#"{"a": [1, {"at": 5}]}"#[..], b"{", b"\xff"] {
+        assert_eq!(times.blank_body(other), other);
+    }
+    let blanked = times.blank_headers("NATS/1.0\r\nA: t\r\nB: [\"t\", \"y\"]\r\nC: t\r\n");
+    assert_eq!(blanked, "A: \r\nB: [\"\", \"y\"]\r\nC: t\r\n");
+}
+
+#[test]
 fn an_invalid_template_is_rejected_with_its_cause() {
     let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
     for (template, cause) in [
@@ -166,6 +277,9 @@ fn an_invalid_template_is_rejected_with_its_cause() {
         (r#""a}""#, "for a literal brace"),
         (r#""{id}""#, "found {id}"),
         (r#""{column.}""#, "found {column.}"),
+        (r#""{json.payload}""#, "found {json.payload}"),
+        (r#""{json.payload..a}""#, "found {json.payload..a}"),
+        (r#""{commit_time:json}""#, "found {commit_time:json}"),
         (r#""{column.id:base64}""#, "found {column.id:base64}"),
         (r#"{"{column.id}" : 1}"#, "member names are constants"),
         (&nested(MAX_DEPTH + 1), "more than 32 levels"),
@@ -227,12 +341,14 @@ fn a_dead_letter_from_before_the_template_is_not_published_with_guessed_values()
 #[test]
 fn a_logical_message_gets_the_header_templates_but_no_body_template() {
     let headers =
-        ["A: {column.id}/{column.value}", "B: {column.absent}"].map(|line| HeaderTemplate::text(line).unwrap());
+        ["A: {column.id}/{column.value}", "B: {column.absent}", "C: {table}", "D: {json.payload.0}{json.headers.h}"]
+            .map(|line| HeaderTemplate::text(line).unwrap());
     let mut relay = TestRelay::new("{}", headers.into());
-    let content =
-        r#"{"id": "e", "aggregate_type": "a", "aggregate_id": 1, "event_type": "b", "value": 5, "payload": [1]}"#;
+    let content = r#"{"id": "e", "aggregate_type": "a", "aggregate_id": 1, "event_type": "b", "value": 5, "payload": [1],
+            "headers": {"h": "x"}}"#;
     let (body, headers) = relay.live(&logical_message::parse(&content.into(), &relay.0.origins[1]).0).unwrap();
     assert_eq!((&*body, headers.get("A"), headers.get("B")), (&b"[1]"[..], Some("e/5"), None));
+    assert_eq!((headers.get("C"), headers.get("D")), (None, Some("1x")));
 }
 
 /// NULL, JSON, text that is nearly JSON or full of characters that need escaping, and bytes that are no text.

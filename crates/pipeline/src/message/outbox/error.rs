@@ -67,6 +67,9 @@ pub enum EventError {
     /// A dead letter lacks the value or the type of a column, usually because it is older than the template.
     #[error("a template uses column {0:?}, but the dead letter lacks its value or its type")]
     NotInDeadLetter(String),
+    /// A dead letter is older than a template that names its table, and may be from any of the tables.
+    #[error("a template uses {{schema}} or {{table}}, but the dead letter does not identify its table")]
+    UnknownTable,
     /// The row asks for a delay, which the relay cannot give it.
     #[error("column {0:?} makes it due more than a minute after its commit, and waljet does not delay rows")]
     DueLater(String),
@@ -86,6 +89,7 @@ impl EventError {
             | Self::NotUtf8(_)
             | Self::NotHex(_)
             | Self::NotInDeadLetter(_)
+            | Self::UnknownTable
             | Self::Context => error::ROW_UNREADABLE,
             Self::TooLarge(..) => error::MESSAGE_TOO_LARGE,
             Self::UpdatedLate => error::ROW_UPDATED_LATE,
@@ -119,6 +123,11 @@ impl EventError {
             Self::NotInDeadLetter(column) => hint!(
                 "set both with {}, where TYPE is text, number, boolean, json, timestamp, bytea or null",
                 command(format!("dead-letters edit NUMBER --set column.{column}=VALUE --set column.{column}::type=TYPE"))
+            ),
+            Self::UnknownTable => hint!(
+                "name a configured table with {}, where JSON is {}; repeat the columns that the dead letter has",
+                command("dead-letters edit NUMBER --set context=JSON --reason TEXT"),
+                r#"{"table": "SCHEMA.TABLE", "columns": {"NAME": "VALUE"}}"#
             ),
             Self::TooLarge(..) => hint!(
                 "only the outbox row has the whole value; discard this dead letter, or retry it with a smaller payload: {}",

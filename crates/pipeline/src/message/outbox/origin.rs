@@ -1,19 +1,28 @@
 //! The origins of events: each outbox table, and the logical messages. Also the *context* of an event: a JSON object
 //! with its origin and its additional columns, which a dead letter keeps.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 
 use crate::message::row_headers;
-use crate::{ColumnTemplate, Columns, EventIds, OutboxOptions, OutboxTable};
+use crate::{ColumnTemplate, Columns, EventError, EventIds, OutboxOptions, OutboxTable};
+
+/// The schema and the name of a table.
+type SchemaAndName<'a> = (Cow<'a, str>, Cow<'a, str>);
 
 /// One origin of events.
 #[derive(Clone, Debug)]
 pub(crate) struct EventOrigin {
     /// The table, by schema and name.
     pub(crate) name: String,
+    /// The two parts of a table's name; `None` for logical messages.
+    table: Option<(String, String)>,
+    /// Whether there is no other origin.
+    is_only: bool,
     /// The origin's name in error messages.
     pub(crate) shown: String,
-    /// The context of its events if there are several origins: see [`RawEvent::context`].
+    /// The context of its events if there are several origins, or if a template names the table: see [`RawEvent::context`].
     pub(crate) context: Option<Bytes>,
     pub(crate) columns: Columns,
     /// Whether it has a tenant column. A preset may name one that the table lacks, so this is corrected once the
@@ -32,6 +41,8 @@ impl EventOrigin {
     pub(crate) fn all(options: &OutboxOptions) -> Vec<Self> {
         let table = |table: &OutboxTable| Self {
             name: table.to_string(),
+            table: Some((table.schema.clone(), table.name.clone())),
+            is_only: true,
             shown: format!("table {table}"),
             context: None,
             columns: table.columns.clone(),
@@ -43,6 +54,8 @@ impl EventOrigin {
         };
         let messages = options.message_prefix.as_ref().map(|prefix| Self {
             name: format!("message:{prefix}"),
+            table: None,
+            is_only: true,
             shown: format!("a message of prefix {prefix:?}"),
             context: None,
             columns: Columns { further: options.message_members.clone(), ..Columns::waljet() },
@@ -59,10 +72,40 @@ impl EventOrigin {
         let mut all: Vec<Self> = options.configured().map(table).chain(messages).collect();
         if all.len() > 1 {
             for origin in &mut all {
-                origin.context = Some(Context { table: Some(origin.name.clone()), columns: Vec::new() }.to_json());
+                origin.is_only = false;
+                origin.name_in_context();
             }
         }
         all
+    }
+
+    /// Makes the context of each event name this origin.
+    pub(crate) fn name_in_context(&mut self) {
+        self.context = Some(Context { table: Some(self.name.clone()), columns: Vec::new() }.to_json());
+    }
+
+    /// Returns the table of the event with this context; `None` for a logical message.
+    ///
+    /// A dead letter whose own origin is gone or unknown is read with the settings of another one. It must not get that
+    /// origin's name, or one tenant's event would be published as another's.
+    pub(crate) fn table_of(&self, context: Option<&[u8]>) -> Result<Option<SchemaAndName<'_>>, EventError> {
+        let own = self.table.as_ref().map(|(schema, name)| (schema.into(), name.into()));
+        // The context of a row begins like that of its origin, so it need not be parsed.
+        let beginning = self.context.as_deref().and_then(|json| json.strip_suffix(b"}"));
+        if context.zip(beginning).is_some_and(|(context, beginning)| context.starts_with(beginning)) {
+            return Ok(own);
+        }
+        match context.and_then(Context::parse).and_then(|context| context.table) {
+            None if self.is_only => Ok(own),
+            Some(name) if name == self.name => Ok(own),
+            Some(name) if name.starts_with("message:") => Ok(None),
+            // With a second dot, it is unknown where the schema ends.
+            name => match name.as_deref().and_then(|name| name.split_once('.')).filter(|(_, name)| !name.contains('.'))
+            {
+                Some((schema, name)) => Ok(Some((schema.to_owned().into(), name.to_owned().into()))),
+                None => Err(EventError::UnknownTable),
+            },
+        }
     }
 
     /// Returns the context of an event with these additional columns; `None` if it is empty.
@@ -78,7 +121,7 @@ impl EventOrigin {
 /// The content of [`RawEvent::context`].
 #[derive(Debug, Default)]
 pub(crate) struct Context {
-    /// The origin, if there are several.
+    /// The origin, if there are several, or if a template names the table.
     pub(crate) table: Option<String>,
     /// Additional columns that are not NULL.
     pub(crate) columns: Vec<(String, String)>,

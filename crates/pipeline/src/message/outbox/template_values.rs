@@ -1,4 +1,4 @@
-//! Provides the column values for the templates that build a message's body or headers, such as `{column.total}`.
+//! Provides the values of placeholders, such as `{column.total}` in the template of a message's body.
 //!
 //! An event that cannot be published is stored as a *dead letter*, and may be retried after its row is gone. So a dead
 //! letter keeps these values, and their types, in its *context*: a JSON object that is stored with the event.
@@ -19,12 +19,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use waljet_event::{Timestamp, headers};
 
 use super::{Context, EventError, EventOrigin, OutboxEvent, RawEvent};
 use crate::Columns;
 use crate::message::binary::decode_hex;
 use crate::message::column_template::{ColumnType, ColumnValue};
-use crate::message::json;
+use crate::message::placeholder::ValueSource;
+use crate::message::{json, omitted};
 
 /// Follows a column's name in the entry that has its type.
 const TYPE_SUFFIX: &str = "::type";
@@ -136,11 +138,46 @@ pub(crate) struct TemplateInput<'a> {
     /// `None` for a dead letter or a logical message, whose values are in `event`.
     pub(crate) row: Option<&'a TemplateValues>,
     pub(crate) event: &'a OutboxEvent<'a>,
+    pub(crate) commit_time: Timestamp,
 }
 
 impl<'a> TemplateInput<'a> {
+    /// Returns the value of a placeholder, or `None` for NULL.
+    pub(crate) fn get(&self, source: &ValueSource) -> Result<Option<ColumnValue<'a>>, EventError> {
+        let text = match source {
+            ValueSource::Column(column) => return self.column(column),
+            ValueSource::Member(column, keys) => return self.member(column, keys),
+            ValueSource::Schema => self.origin.table_of(self.fields.context)?.map(|(schema, _)| schema),
+            ValueSource::Table => self.origin.table_of(self.fields.context)?.map(|(_, name)| name),
+            ValueSource::CommitTime => headers::commit_time(self.commit_time).map(Cow::Owned),
+        };
+        Ok(text.map(|text| ColumnValue::of(ColumnType::Text, text)))
+    }
+
+    /// Returns a value in a column's JSON document. One that is missing, or is JSON's `null`, is NULL.
+    fn member(&self, column: &str, keys: &[String]) -> Result<Option<ColumnValue<'a>>, EventError> {
+        let document = if self.origin.is_message && Some(column) == self.origin.columns.headers.as_deref() {
+            self.fields.headers.map(String::from_utf8_lossy)
+        } else {
+            self.column(column)?.map(|value| value.text)
+        };
+        // Some libraries write an empty text if there is no document.
+        let Some(document) = document.filter(|text| !text.is_empty()) else { return Ok(None) };
+        if let Some(size) = omitted::size(document.as_bytes()) {
+            return Err(EventError::TooLarge(column.to_owned(), size));
+        }
+        let not_json = |_| EventError::NotJson(column.to_owned(), "a template reads one of its members");
+        Ok(match json::find(&document, keys).map_err(not_json)? {
+            None | Some("null") => None,
+            Some(quoted) if quoted.starts_with('"') => {
+                Some(ColumnValue::of(ColumnType::Text, serde_json::from_str::<String>(quoted).map_err(not_json)?))
+            }
+            Some(json) => Some(ColumnValue::of(ColumnType::Json, json.to_owned())),
+        })
+    }
+
     /// Returns the value of a column, or `None` for NULL.
-    pub(crate) fn get(&self, column: &str) -> Result<Option<ColumnValue<'a>>, EventError> {
+    fn column(&self, column: &str) -> Result<Option<ColumnValue<'a>>, EventError> {
         let names = &self.origin.columns;
         let field = field(names, &self.fields, column);
         let (column_type, value) = match self.row {

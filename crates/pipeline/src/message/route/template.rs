@@ -6,7 +6,8 @@ use std::fmt::{self, Write as _};
 use waljet_event::{InvalidSubject, Subject, SubjectSpace};
 
 use super::token::{UnsafeToken, escape, escape_tokens, is_token};
-use crate::{OutboxEvent, constant};
+use crate::message::placeholder::{Lookup, ValueSource};
+use crate::{EventError, OutboxEvent, constant};
 
 /// A subject with placeholders for fields of an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +40,8 @@ enum Field {
     Column(String),
     /// A header from the row.
     Header(String),
+    /// A value that the event itself does not have: a member of a JSON column, or a part of the table's name.
+    Other(ValueSource),
 }
 
 const FIELDS: [(&str, Field); 6] = [
@@ -58,6 +61,10 @@ impl Field {
         if let Some(header) = name.strip_prefix("header.").filter(|header| !header.is_empty()) {
             return Some(Self::Header(header.to_owned()));
         }
+        // A row does not know its commit time, so `waljet verify` and `waljet route` could not tell such a subject.
+        if let Some(source) = ValueSource::named(name).filter(|source| *source != ValueSource::CommitTime) {
+            return Some(Self::Other(source));
+        }
         FIELDS.iter().find(|(known, _)| *known == name).map(|(_, field)| field.clone())
     }
 
@@ -65,11 +72,16 @@ impl Field {
         match self {
             Self::Column(column) => format!("column.{column}").into(),
             Self::Header(header) => format!("header.{header}").into(),
+            Self::Other(source) => source.to_string().into(),
             field => FIELDS.iter().find(|(_, known)| known == field).map_or("", |(name, _)| name).into(),
         }
     }
 
-    fn value<'a>(&self, event: &'a OutboxEvent<'_>) -> Option<&'a str> {
+    fn value<'a, 'v: 'a>(
+        &self,
+        event: &'a OutboxEvent<'_>,
+        lookup: Lookup<'_, 'v>,
+    ) -> Result<Option<Cow<'a, str>>, EventError> {
         let value = match self {
             Self::Id => Some(event.id),
             Self::AggregateType => Some(event.aggregate_type),
@@ -79,8 +91,9 @@ impl Field {
             Self::SchemaVersion => event.schema_version,
             Self::Column(column) => event.column(column),
             Self::Header(header) => event.header(header),
+            Self::Other(source) => return Ok(lookup(source)?.map(|value| value.text).filter(|text| !text.is_empty())),
         };
-        value.filter(|value| !value.is_empty())
+        Ok(value.filter(|value| !value.is_empty()).map(Cow::Borrowed))
     }
 }
 
@@ -92,8 +105,8 @@ pub enum InvalidTemplate {
     Brace,
     /// A name that is not a field of an event.
     #[error(
-        "expected one of id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, column.NAME, \
-         header.NAME or partition:NUMBER in braces, found {0:?}"
+        "expected one of id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, schema, table, \
+         column.NAME, json.COLUMN.KEY, header.NAME or partition:NUMBER in braces, found {0:?}"
     )]
     Field(String),
     /// The number of partitions is invalid.
@@ -198,6 +211,23 @@ impl Template {
         })
     }
 
+    /// Returns the columns from whose JSON members it is filled.
+    pub fn json_columns(&self) -> impl Iterator<Item = &str> {
+        self.sources().filter_map(ValueSource::column)
+    }
+
+    /// Returns whether it has `{schema}` or `{table}`.
+    pub(super) fn names_table(&self) -> bool {
+        self.sources().any(ValueSource::names_table)
+    }
+
+    fn sources(&self) -> impl Iterator<Item = &ValueSource> {
+        self.parts.iter().filter_map(|part| match part {
+            SubjectPart::Field(Field::Other(source)) => Some(source),
+            _ => None,
+        })
+    }
+
     /// Returns the subjects that can come out, as a filter: the literal prefix and `>`.
     #[must_use]
     pub fn subject_space(&self) -> String {
@@ -241,10 +271,10 @@ impl Template {
     /// Appends the subject of an event to `text`.
     pub(super) fn write(
         &self,
-        event: &OutboxEvent<'_>,
+        (event, lookup): (&OutboxEvent<'_>, Lookup<'_, '_>),
         unsafe_token: UnsafeToken,
         text: &mut String,
-    ) -> Result<(), RouteError> {
+    ) -> Result<(), EventError> {
         let begin = text.len();
         // The literal parts were validated to form a subject with any valid tokens in between.
         for (index, part) in self.parts.iter().enumerate() {
@@ -260,14 +290,15 @@ impl Template {
                 }
                 // The route checks the value, since only it knows which subjects are allowed.
                 SubjectPart::Whole(field) => {
-                    text.push_str(field.value(event).ok_or_else(|| RouteError::Empty(field.name()))?);
+                    text.push_str(&field.value(event, lookup)?.ok_or_else(|| RouteError::Empty(field.name()))?);
                     continue;
                 }
                 SubjectPart::Field(field) => field,
             };
-            let Some(value) = field.value(event) else {
+            let found = field.value(event, lookup)?;
+            let Some(value) = found.as_deref() else {
                 if *field != Field::AggregateType || !self.is_optional_token(index) {
-                    return Err(RouteError::Empty(field.name()));
+                    return Err(RouteError::Empty(field.name()).into());
                 }
                 // Leave out the token of the missing aggregate type: remove the dot before it, and keep the one after
                 // it.
@@ -284,10 +315,10 @@ impl Template {
                 (false, UnsafeToken::Escape) if keeps_dots() => escape_tokens(text, value),
                 (false, UnsafeToken::Refuse) if keeps_dots() && value.split('.').all(is_token) => text.push_str(value),
                 (false, UnsafeToken::Escape) => escape(text, value),
-                (false, UnsafeToken::Refuse) => return Err(RouteError::Unsafe(field.name())),
+                (false, UnsafeToken::Refuse) => return Err(RouteError::Unsafe(field.name()).into()),
             }
         }
-        Subject::check_len(text.len() - begin)?;
+        Subject::check_len(text.len() - begin).map_err(RouteError::from)?;
         Ok(())
     }
 }
