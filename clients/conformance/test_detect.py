@@ -200,7 +200,16 @@ RELAYS = {
             {"traceparent": trace()},
             {"id": str(uuid.uuid4()), "sentAt": datetime.now(UTC).isoformat(), "data": r["payload"]},
         ),
-        differences={"header traceparent", "body $.id", "body $.sentAt"},
+        differences={"header traceparent", "body $.id"},
+    ),
+    "members of JSON columns": Relay(
+        lambda r: (
+            f"shop.{r['context']['to']['region']}.{r['event_type']}",
+            {"X-Total": str(r["payload"]["total"]), "traceparent": r["context"]["trace"]},
+            {"to": r["context"]["to"], "trace": r["context"]["trace"], "data": r["payload"]},
+        ),
+        columns=RANDOM + ", context jsonb NOT NULL",
+        row=lambda n: event(n, context=json.dumps({"to": {"region": ["eu", "us"][n % 2]}, "trace": trace()})),
     ),
     "computed subject and id": Relay(
         lambda r: (f"shop.{r['event_type'].upper()}", {"Nats-Msg-Id": f"{r['event_type']}:{r['id']}"}, r["payload"]),
@@ -266,6 +275,26 @@ def test_a_relay_is_reproduced_or_each_difference_is_named(team: Team, name: str
         assert text.startswith("all 12 paired messages would be identical")
         assert ("looks like headers" in text) == ("metadata" in relay.columns)
         assert_publishes(team, "published_at IS NULL", relay.message(unsent))
+
+
+def test_the_commit_time_stands_in_for_the_time_of_publication(team: Team) -> None:
+    def message(row: Row) -> Message:
+        now = datetime.now(UTC).isoformat(timespec="milliseconds")
+        return "shop.all", {"X-Sent": now}, {"meta": {"sentAt": now}, "data": row["payload"]}
+
+    team.stream("TEAM", "shop.>")
+    team.publish([message(row) for row in team.sent_rows(RANDOM)])
+    _, text = team.detect()
+    assert text.startswith("all 12 paired messages would be identical"), text
+    assert "writes its time of publication into $.meta.sentAt, header X-Sent; waljet sends the commit time" in text
+    report = json.loads(team.waljet("verify", "--against", "stream:TEAM", "--wait", "0s", "--json").stdout)
+    assert (report["missing"], report["changed"], report["rows"]["total"]) == (0, 0, 12)
+
+    team.insert(event(13))
+    team.waljet("init", "--backfill", "--where", "published_at IS NULL")
+    stored = team.jetstream(lambda js: js.get_last_msg("TEAM", "shop.all"))
+    assert stored.headers and stored.data
+    assert json.loads(stored.data)["meta"]["sentAt"] == stored.headers["X-Sent"] == stored.headers["Waljet-Commit-Time"]
 
 
 @pytest.mark.parametrize("has_rows", [True, False])

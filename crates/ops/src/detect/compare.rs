@@ -13,7 +13,7 @@ use waljet_event::headers::{AGGREGATE_ID, AGGREGATE_TYPE, EVENT_TYPE, MSG_ID, SC
 use waljet_fault::Fault;
 use waljet_jetstream::{ExistingStream, RecentMessage};
 use waljet_pipeline::foreign_json::{digest, digest_of_header};
-use waljet_pipeline::{AssemblerStep, OutboundMessage};
+use waljet_pipeline::{AssemblerStep, CommitTimes, OutboundMessage};
 
 use super::pairing::Pairs;
 use super::secrets::masked;
@@ -93,6 +93,7 @@ impl MessageComparison {
         let (mut comparison, mut counts) = (Self::default(), BTreeMap::<_, usize>::new());
         // Subjects can contain ids, so one example stands for all of them.
         let mut subject_example = None;
+        let times = CommitTimes::of(&config.relay.message_options());
         for pairs in tables.iter().filter(|pairs| !pairs.messages.is_empty()) {
             // One step for each row: the message that waljet would build, or why it would build none.
             let steps = pairs.rows.steps(config.relay.message_options())?;
@@ -119,8 +120,8 @@ impl MessageComparison {
                         if !stream.subjects.iter().any(|filter| covers(filter, subject)) {
                             diff.add(MessagePart::Stream, &stream.name, "it does not listen on waljet's subject");
                         }
-                        diff.headers(old, &new);
-                        diff.body(&old.body, &new.payload);
+                        diff.headers(old, &new, &times);
+                        diff.body(&times.blank_body(&old.body), &times.blank_body(&new.payload));
                     }
                     AssemblerStep::Refused(event) => {
                         let reason = format!("it would become a dead letter: {}", event.fault.summary());
@@ -151,7 +152,7 @@ impl Diff {
         self.found.insert((part, name.to_owned(), reason.into()));
     }
 
-    fn headers(&mut self, old: &RecentMessage, new: &OutboundMessage) {
+    fn headers(&mut self, old: &RecentMessage, new: &OutboundMessage, times: &CommitTimes) {
         // For each header name: its values in the old message, and in the new one.
         let mut values: BTreeMap<&str, (Vec<&str>, Vec<&str>)> = BTreeMap::new();
         old.headers.iter().for_each(|(name, value)| values.entry(name).or_default().0.push(value));
@@ -160,13 +161,14 @@ impl Diff {
         let is_instruction =
             |name: &str| ["Waljet-", "Nats-Expected-", "Nats-Batch-"].iter().any(|prefix| name.starts_with(prefix));
         for (name, (old, new)) in values.into_iter().filter(|(name, (old, new))| old != new && !is_instruction(name)) {
+            let blank = |value: &str| times.blank_header(name, value).into_owned();
             // Harmless differences are skipped: the headers that waljet always adds, and equivalent notations.
             let reason = match (old.as_slice(), new.as_slice()) {
                 ([], _) if OWN_HEADERS.contains(&name) => continue,
                 ([], _) => ADDED,
                 (_, []) => NOT_FROM_THE_ROW,
-                ([old], [new]) if digest_of_header(old) == digest_of_header(new) => {
-                    self.is_reformatted = true;
+                ([old], [new]) if digest_of_header(&blank(old)) == digest_of_header(&blank(new)) => {
+                    self.is_reformatted |= blank(old) != blank(new);
                     continue;
                 }
                 ([old], [new]) if is_word(new) && !is_word(old) => {

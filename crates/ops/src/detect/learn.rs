@@ -5,6 +5,7 @@
 //! What cannot be inferred is approximated, or gets a "doubt": a comment that asks the user to check the setting.
 
 mod document;
+mod members;
 mod sources;
 mod text;
 
@@ -15,7 +16,7 @@ use waljet_pipeline::row_headers::{check_name, parse_row_headers};
 use waljet_postgres::SampledColumn;
 
 use self::document::{DocumentLearner, JsonField, embedded};
-use self::sources::{Observed, SourceColumn, SourceColumns, TemplateFindings};
+use self::sources::{COMMIT_TIME, Observed, SourceColumn, SourceColumns, TemplateFindings};
 use self::text::{TemplatePart, Text};
 use super::columns::{ColumnChoice, is_distinct};
 use super::names::{self, has_type, is_one_of, texts};
@@ -88,7 +89,7 @@ struct Learner<'a, 'plan> {
 impl<'a, 'plan> Learner<'a, 'plan> {
     /// Returns a column with the values of the whole sample.
     fn sampled(&self, source: &SourceColumn<'_>) -> Option<&'plan SampledColumn> {
-        self.table.sample.columns.iter().find(|column| column.name == source.name())
+        self.table.sample.columns.iter().find(|column| source.is_column() && column.name == source.name())
     }
 
     /// Extracts one value from each message that has it, together with the index of its pair.
@@ -107,7 +108,13 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     fn learn_subject(&mut self) -> SubjectRange {
         let (observed, mut findings) = (self.observe(|message| Some(&message.subject)), TemplateFindings::default());
         let mut seen_subjects: Vec<_> = observed.iter().map(|(_, subject)| (*subject).to_owned()).collect();
-        let Some(text) = Text::learn(self.sources, ("subject", "the subject"), false, &observed, &mut findings) else {
+        let has_dots = |source: &&SourceColumn<'_>| {
+            self.sampled(source).into_iter().chain([&*source.column]).flat_map(texts).any(|value| value.contains('.'))
+        };
+        let text = Text::learn(self.sources, ("subject", "the subject"), false, &observed, &mut findings);
+        let dotted: Vec<_> = text.iter().flat_map(Text::columns).filter(has_dots).collect();
+        // The dots in a member of a JSON column are always escaped.
+        let Some(text) = text.filter(|_| dotted.iter().all(|source| source.is_column())) else {
             return self.approximate_subject(seen_subjects, &observed);
         };
         // `whole` is the column that equals the whole subject, if there is one. Then no template is needed.
@@ -118,10 +125,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         }
         // Dots in a column's value are escaped in subjects, except in the event type of a table without an aggregate
         // type. So if a column in the template has dots, make it the event type, and drop the aggregate type.
-        let has_dots = |source: &&SourceColumn<'_>| {
-            self.sampled(source).into_iter().chain([source.column]).flat_map(texts).any(|value| value.contains('.'))
-        };
-        if let Some(dotted) = text.columns().find(has_dots) {
+        if let Some(dotted) = dotted.first() {
             self.table.columns.event_type = ColumnChoice::new(dotted.name());
             let aggregate_type_choice = &mut self.table.columns.aggregate_type;
             if !aggregate_type_choice.name.is_empty() {
@@ -130,9 +134,9 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             }
         }
         let event_type = &self.table.columns.event_type.name;
-        let template = text.write(|source| match source.name() {
-            name if name == event_type => "{event_type}".to_owned(),
-            name => format!("{{column.{name}}}"),
+        let template = text.write(|source| {
+            let is_event_type = source.is_column() && source.name() == event_type;
+            format!("{{{}}}", if is_event_type { "event_type" } else { &source.placeholder })
         });
         // Only the fixed tokens before the first placeholder give a filter. Without any, list the subjects instead.
         let range = match template.split_once('{').map(|(fixed, _)| fixed.rsplit_once('.')) {
@@ -282,15 +286,16 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             // Give up on the header if any of its JSON values could not be derived.
             findings = Some(learner.findings).filter(|findings| findings.gaps == 0)?;
             (HeaderKind::JsonTemplate, template)
-        } else {
-            let text = Text::learn(self.sources, (name, &location), is_secret, &observed, &mut findings)?;
-            match text.whole() {
+        } else if let Some(text) = Text::learn(self.sources, (name, &location), is_secret, &observed, &mut findings) {
+            match text.whole().filter(|source| source.is_column()) {
                 // waljet always sends the ordering key in this header.
                 Some(source) if name == AGGREGATE_ID => {
                     self.table.columns.key = self.sampled(source);
                     return None;
                 }
-                Some(source) if has_type(source.column, "text uuid int2 int4 int8") && !source.name().contains(':') => {
+                Some(source)
+                    if has_type(&source.column, "text uuid int2 int4 int8") && !source.name().contains(':') =>
+                {
                     (HeaderKind::Column, source.name().to_owned())
                 }
                 None if name == CONTENT_TYPE && findings.columns.is_empty() => {
@@ -298,6 +303,11 @@ impl<'a, 'plan> Learner<'a, 'plan> {
                 }
                 _ => (HeaderKind::TextTemplate, text.template()),
             }
+        } else if !is_secret && self.sources.is_publish_time(&observed) {
+            findings.commit_times.push(location);
+            (HeaderKind::TextTemplate, COMMIT_TIME.to_owned())
+        } else {
+            return None;
         };
         // A template would also replace the value in rows that have this header in their own headers column.
         let overrides_rows = observed.len() < count && kind != HeaderKind::ContentType;
@@ -320,6 +330,15 @@ impl<'a, 'plan> Learner<'a, 'plan> {
                 "warning: the fixed text of {} resembles column {column:?}, which has one value in all pairs; if your \
                  present relay derives the text from that column, rows with other values would differ",
                 masked(location)
+            ));
+        }
+        let times = self.findings.iter().flat_map(|findings| &findings.commit_times);
+        let times: Vec<_> = times.map(|location| masked(location)).collect();
+        if !times.is_empty() {
+            lines.push(format!(
+                "note: your present relay writes its time of publication into {}; waljet sends the commit time there, \
+                 in UTC with microseconds, and the comparison ignores that difference",
+                times.join(", ")
             ));
         }
         let is_unknown = |source: &&SourceColumn<'_>| {

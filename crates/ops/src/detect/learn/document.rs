@@ -7,7 +7,7 @@
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::sources::{NUMBERS, Observed, SourceColumn, SourceColumns, TemplateFindings, is_related};
+use super::sources::{COMMIT_TIME, NUMBERS, Observed, SourceColumn, SourceColumns, TemplateFindings, is_related};
 use super::text::Text;
 use crate::detect::names::has_type;
 use crate::detect::secrets::{is_secret_name, is_secret_value};
@@ -50,17 +50,17 @@ pub(super) struct DocumentLearner<'a> {
 
 /// Returns the JSON string that embeds a column's JSON.
 pub(super) fn embedded(source: &SourceColumn<'_>) -> String {
-    placeholder(source, if has_type(source.column, "text bytea") { ":json" } else { "" })
+    placeholder(source, if has_type(&source.column, "text bytea") { ":json" } else { "" })
 }
 
 /// Returns a column's placeholder as a JSON string. `form` is empty, `:json` or `:text`.
 fn placeholder(source: &SourceColumn<'_>, form: &str) -> String {
-    Value::from(format!("{{column.{}{form}}}", source.name())).to_string()
+    Value::from(format!("{{{}{form}}}", source.placeholder)).to_string()
 }
 
 /// Returns whether a column's plain placeholder gives another JSON type than a string.
 fn is_typed(source: &SourceColumn<'_>) -> bool {
-    has_type(source.column, NUMBERS) || has_type(source.column, "bool json jsonb")
+    has_type(&source.column, NUMBERS) || has_type(&source.column, "bool json jsonb")
 }
 
 /// Returns the placeholder that renders a column as a JSON string.
@@ -73,7 +73,7 @@ fn placeholder_for(source: &SourceColumn<'_>, pair: usize, value: &Value) -> Opt
     match value {
         Value::String(text) if source.has_text(pair, text) => Some(as_string(source)),
         _ if source.has_json(pair, value) => {
-            (is_typed(source) || has_type(source.column, "text bytea")).then(|| embedded(source))
+            (is_typed(source) || has_type(&source.column, "text bytea")).then(|| embedded(source))
         }
         // The string contains the column's JSON with other spacing. Accept it; the comparison reports the difference.
         Value::String(text) => json(text)
@@ -83,12 +83,34 @@ fn placeholder_for(source: &SourceColumn<'_>, pair: usize, value: &Value) -> Opt
     }
 }
 
-impl<'a> DocumentLearner<'a> {
+/// Returns those of the `ranked` columns that have the value in some pairs.
+fn fitting_columns<'a>(ranked: Vec<&'a SourceColumn<'a>>, name: &str, values: &[(usize, Value)]) -> Vec<ColumnFit<'a>> {
+    // A constant null or boolean matches many columns by chance, so it also needs a column with a related name.
+    let is_trivial = values.iter().all(|(_, value)| (value.is_null() || value.is_boolean()) && *value == values[0].1);
+    let fit = |source: &'a SourceColumn<'a>| {
+        let found: Vec<_> = values.iter().filter_map(|(pair, value)| placeholder_for(source, *pair, value)).collect();
+        let nulls = values.iter().filter(|(pair, value)| value.is_null() && source.bytes[*pair].is_none()).count();
+        let template = found.first().cloned().or_else(|| (nulls == values.len()).then(|| placeholder(source, "")))?;
+        let pairs = nulls + found.iter().filter(|other| **other == template).count();
+        Some(ColumnFit { source, template, pairs })
+    };
+    ranked.into_iter().filter(|source| !is_trivial || is_related(source.name(), name)).filter_map(fit).collect()
+}
+
+impl DocumentLearner<'_> {
     /// Returns the template for these JSON texts; `None` if they are not from the row.
     pub(super) fn learn(&mut self, location: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
         let values: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, json(text)?))).collect();
-        let columns = self.fitting_columns(location.name, &values);
-        let mut exact = columns.iter().filter(|fit| fit.pairs == values.len());
+        let columns = fitting_columns(self.sources.ranked(location.name), location.name, &values);
+        let is_exact = |fit: &&ColumnFit<'_>| fit.pairs == values.len();
+        // `Text` decides about the members for a string, which several columns may explain together.
+        let has_no_string = values.iter().all(|(_, value)| !value.is_string());
+        let members = if has_no_string && !columns.iter().any(|fit| is_exact(&fit)) {
+            fitting_columns(self.sources.members_for(location.name, observed), location.name, &values)
+        } else {
+            Vec::new()
+        };
+        let mut exact = columns.iter().chain(&members).filter(is_exact);
         if let Some(best) = exact.next() {
             self.findings.ambiguous.extend(exact.map(|fit| (location.path.to_owned(), fit.source.name().to_owned())));
             self.findings.add_column(best.source, (location.name, location.path), observed);
@@ -108,24 +130,6 @@ impl<'a> DocumentLearner<'a> {
         });
         self.findings.gaps += usize::from(template.is_none());
         template
-    }
-
-    /// Returns the columns that have the value in some pairs, the most likely source first.
-    fn fitting_columns(&self, name: &str, values: &[(usize, Value)]) -> Vec<ColumnFit<'a>> {
-        // A constant null or boolean matches many columns by chance, so it also needs a column with a related name.
-        let is_trivial =
-            values.iter().all(|(_, value)| (value.is_null() || value.is_boolean()) && *value == values[0].1);
-        let fit = |source: &'a SourceColumn<'a>| {
-            let found: Vec<_> =
-                values.iter().filter_map(|(pair, value)| placeholder_for(source, *pair, value)).collect();
-            let nulls = values.iter().filter(|(pair, value)| value.is_null() && source.bytes[*pair].is_none()).count();
-            let template =
-                found.first().cloned().or_else(|| (nulls == values.len()).then(|| placeholder(source, "")))?;
-            let pairs = nulls + found.iter().filter(|other| **other == template).count();
-            Some(ColumnFit { source, template, pairs })
-        };
-        let ranked = self.sources.ranked(name).into_iter();
-        ranked.filter(|source| !is_trivial || is_related(source.name(), name)).filter_map(fit).collect()
     }
 
     /// Learns each member of an object separately, and joins their templates.
@@ -174,11 +178,21 @@ impl<'a> DocumentLearner<'a> {
                 }
             }
         }
-        let is_used_by_member = |source: &&SourceColumn<'_>| {
-            self.findings.columns[before.columns.len()..].iter().any(|name| name == source.name())
+        let used = &self.findings.columns[before.columns.len()..];
+        let is_used_by_member = |source: &&SourceColumn<'_>| used.iter().any(|name| name == source.name());
+        let is_taken_apart = |source: &SourceColumn<'_>| {
+            used.iter().any(|name| name.strip_prefix(source.name()).is_some_and(|keys| keys.starts_with('.')))
+        };
+        // A list of the payload's members would silently drop those that the sample lacks, so it is no solution.
+        let is_incomplete = |source: &&SourceColumn<'_>| {
+            if is_taken_apart(source) {
+                source.name() == self.sources.payload
+            } else {
+                self.findings.gaps > before.gaps
+            }
         };
         // The relay has added or removed members of the payload. The unchanged payload is the closest approximation.
-        if let Some(source) = merged.filter(|source| self.findings.gaps > before.gaps && !is_used_by_member(source)) {
+        if let Some(source) = merged.filter(|source| is_incomplete(source) && !is_used_by_member(source)) {
             self.findings = TemplateFindings { gaps: before.gaps + 1, ..before };
             self.findings.columns.push(source.name().to_owned());
             return Some(embedded(source));
@@ -223,8 +237,13 @@ impl<'a> DocumentLearner<'a> {
 
     fn string(&mut self, location: JsonField<'_>, values: &[(usize, Value)]) -> Option<String> {
         let texts: Vec<_> = values.iter().filter_map(|(pair, value)| Some((*pair, value.as_str()?))).collect();
-        let text =
-            Text::learn(self.sources, (location.name, location.path), location.is_secret, &texts, &mut self.findings)?;
+        let JsonField { name, path, is_secret } = location;
+        let Some(text) = Text::learn(self.sources, (name, path), is_secret, &texts, &mut self.findings) else {
+            return (!is_secret && texts.len() == values.len() && self.sources.is_publish_time(&texts)).then(|| {
+                self.findings.commit_times.push(path.to_owned());
+                Value::from(COMMIT_TIME).to_string()
+            });
+        };
         Some(text.whole().map_or_else(|| Value::from(text.template()).to_string(), as_string))
     }
 

@@ -3,10 +3,13 @@
 //! `waljet config detect` infers templates from pairs: messages of the user's present relay (often a poller), each with
 //! the row that it came from. A `pair` argument is the index of one.
 
+use std::borrow::Cow;
+
 use serde_json::Value;
 use waljet_event::Timestamp;
 use waljet_postgres::{SampledColumn, TableSample};
 
+use super::members;
 use crate::Redaction;
 use crate::detect::columns::ColumnPlan;
 use crate::detect::mark;
@@ -23,14 +26,23 @@ const RETRY_PREFIXES: &str = "tries lease lockid lockuntil claimtoken failure tr
     sendcount failcount failedcount";
 /// 26 hours: the maximum distance between noon UTC of a date, and any instant that has this date in some time zone.
 const SAME_DATE_MICROS: u64 = 26 * 3_600_000_000;
+/// How long before its message is stored, and how long after it, a relay may have read its own clock.
+const PUBLISH_MICROS: std::ops::RangeInclusive<i64> = -60_000_000..=5_000_000;
+/// The offsets of all time zones are multiples of 15 minutes.
+const ZONE_STEP_MICROS: i64 = 900_000_000;
+
+/// The placeholder that stands in for the time of publication.
+pub(super) const COMMIT_TIME: &str = "{commit_time}";
 
 /// The value of one header or JSON member in some of the pairs, each with the index of its pair.
 pub(super) type Observed<'a> = [(usize, &'a str)];
 
-/// A column with its value in each pair.
+/// A column, or a member of a JSON column, with its value in each pair.
 #[derive(Debug)]
 pub(super) struct SourceColumn<'a> {
-    pub(super) column: &'a SampledColumn,
+    pub(super) column: Cow<'a, SampledColumn>,
+    /// The name of its placeholder, such as `column.id`.
+    pub(super) placeholder: String,
     pub(super) bytes: Vec<Option<Vec<u8>>>,
     /// The values that are valid JSON.
     pub(super) json: Vec<Option<Value>>,
@@ -41,6 +53,11 @@ impl SourceColumn<'_> {
         &self.column.name
     }
 
+    /// Returns whether the table has it as a column.
+    pub(super) fn is_column(&self) -> bool {
+        self.placeholder.starts_with("column.")
+    }
+
     pub(super) fn text(&self, pair: usize) -> Option<&str> {
         str::from_utf8(self.bytes[pair].as_deref()?).ok()
     }
@@ -48,7 +65,7 @@ impl SourceColumn<'_> {
     /// Returns whether `text` is the value of this column, or for a time, that value in milliseconds.
     pub(super) fn has_text(&self, pair: usize, text: &str) -> bool {
         let Some(own) = self.text(pair) else { return false };
-        if !has_type(self.column, TIMES) {
+        if !has_type(&self.column, TIMES) {
             return own == text;
         }
         is_same_text(own, text) || self.has_rounded_time(pair, text, 1_000)
@@ -74,6 +91,10 @@ impl SourceColumn<'_> {
 #[derive(Debug)]
 pub(super) struct SourceColumns<'a> {
     pub(super) all: Vec<SourceColumn<'a>>,
+    /// The members of those that hold JSON objects.
+    members: Vec<SourceColumn<'a>>,
+    /// The name of the column that was guessed to be the payload.
+    pub(super) payload: String,
     pub(super) redaction: &'a Redaction,
     /// When the messages were stored.
     times: Vec<Timestamp>,
@@ -96,9 +117,10 @@ impl<'a> SourceColumns<'a> {
             // A placeholder cannot name a column that contains braces.
             (!is_updated_by_poller || is_insert_time) && !column.name.contains(['{', '}'])
         };
-        let source = |column| {
+        let source = |column: &'a SampledColumn| {
             let bytes: Vec<_> = (0..rows.rows()).map(|row| bytes(column, row)).collect();
-            SourceColumn { column, json: bytes.iter().map(|value| json(value.as_ref()?)).collect(), bytes }
+            let json = bytes.iter().map(|value| json(value.as_ref()?)).collect();
+            SourceColumn { column: Cow::Borrowed(column), placeholder: format!("column.{}", column.name), json, bytes }
         };
         let mut all: Vec<_> = rows.columns.iter().filter(is_usable).map(source).collect();
         // Of several equal columns, the one with a known role is the most likely source.
@@ -106,7 +128,8 @@ impl<'a> SourceColumns<'a> {
         let known: Vec<_> =
             chosen.chain([&plan.payload, &plan.event_type, &plan.created_at].map(|of| &of.name)).collect();
         all.sort_by_key(|source| known.iter().position(|name| *name == source.name()).unwrap_or(known.len()));
-        Self { all, redaction, times: messages.iter().map(|(_, message)| message.time).collect() }
+        let times = messages.iter().map(|(_, message)| message.time).collect();
+        Self { members: members::of(&all, redaction), payload: plan.payload.name.clone(), all, redaction, times }
     }
 
     /// Returns the columns, first those whose names resemble that of a header or a member.
@@ -116,6 +139,39 @@ impl<'a> SourceColumns<'a> {
             (normalized(source.name()) != normalized(name), !is_related(source.name(), name))
         });
         ranked
+    }
+
+    /// Returns the members of JSON columns from which the header or member `name` may come, the most likely one first.
+    /// A payload has many values, so one that never varies counts only if its key resembles `name`.
+    pub(super) fn members_for(&self, name: &str, observed: &Observed<'_>) -> Vec<&SourceColumn<'a>> {
+        let key = |source: &SourceColumn<'_>| source.name().rsplit('.').next().unwrap_or_default().to_owned();
+        let is_likely = |source: &&SourceColumn<'_>| source.varies(observed) || is_related(&key(source), name);
+        let mut ranked: Vec<_> = self.members.iter().filter(is_likely).collect();
+        ranked.sort_by_cached_key(|source| {
+            (normalized(&key(source)) != normalized(name), !is_related(&key(source), name))
+        });
+        ranked
+    }
+
+    /// Returns all columns and members.
+    pub(super) fn with_members(&self) -> impl Iterator<Item = &SourceColumn<'a>> {
+        self.all.iter().chain(&self.members)
+    }
+
+    /// Returns whether each text is the time at which its message was published.
+    pub(super) fn is_publish_time(&self, observed: &Observed<'_>) -> bool {
+        let offset = |text: &str, from: Timestamp| Some(instant(text)?.0.saturating_sub(from.0));
+        // A row's own time is close to it too, and differs from the column only if the relay has converted its zone.
+        let is_converted = |source: &SourceColumn<'_>| {
+            observed.iter().all(|(pair, text)| {
+                let offset = source.text(*pair).and_then(instant).and_then(|own| offset(text, own));
+                offset.is_some_and(|offset| offset.saturating_add(999).rem_euclid(ZONE_STEP_MICROS) < 1999)
+            })
+        };
+        let is_close = |(pair, text): &(usize, &str)| {
+            offset(text, self.times[*pair]).is_some_and(|offset| PUBLISH_MICROS.contains(&offset))
+        };
+        !observed.is_empty() && observed.iter().all(is_close) && !self.with_members().any(is_converted)
     }
 
     /// Returns whether a text that is the same in all of `observed` may be written into the configuration.
@@ -188,7 +244,9 @@ pub(super) struct TemplateFindings {
     pub(super) resembling: Vec<(String, String)>,
     /// Locations that may equal their column by coincidence, each with that column.
     pub(super) coincidences: Vec<(String, String)>,
-    /// The columns in use.
+    /// The locations that get the commit time in place of the time of publication.
+    pub(super) commit_times: Vec<String>,
+    /// The columns in use. A member has the name of its column, a dot, and its keys.
     pub(super) columns: Vec<String>,
     /// How many values could not be derived.
     pub(super) gaps: usize,
@@ -202,7 +260,8 @@ impl TemplateFindings {
         (name, location): (&str, &str),
         observed: &Observed<'_>,
     ) {
-        if has_type(source.column, NUMBERS) && !source.varies(observed) && !is_related(source.name(), name) {
+        let is_constant_number = has_type(&source.column, NUMBERS) && !source.varies(observed);
+        if source.is_column() && is_constant_number && !is_related(source.name(), name) {
             self.coincidences.push((location.to_owned(), source.name().to_owned()));
         }
         self.columns.push(source.name().to_owned());
@@ -222,6 +281,13 @@ impl TemplateFindings {
             )
         };
         let others = self.ambiguous.iter().map(ambiguous).chain(self.coincidences.iter().map(coincidence));
+        let commit_time = |location: &String| {
+            format!(
+                "Your present relay writes its time of publication into {}. waljet sends the commit time.",
+                masked(location)
+            )
+        };
+        let others = others.chain(self.commit_times.iter().map(commit_time));
         (!locations.is_empty()).then_some(constants).into_iter().chain(others).collect()
     }
 }

@@ -33,7 +33,13 @@ impl<'a> Text<'a> {
         findings: &mut TemplateFindings,
     ) -> Option<Self> {
         let ranked = sources.ranked(name);
-        let text = best_template(&ranked, name, observed)?;
+        let mut text = best_template(&ranked, name, observed);
+        // Payloads often repeat the columns. So use their members only for what the columns do not explain.
+        if !text.as_ref().is_some_and(|text| text.explains(observed)) {
+            let with_members = [ranked.clone(), sources.members_for(name, observed)].concat();
+            text = derive(&with_members, observed).filter(|text| text.columns().next().is_some()).or(text);
+        }
+        let text = text?;
         if text.literals().any(|literal| is_secret || !sources.may_copy(literal, observed)) {
             return None;
         }
@@ -46,13 +52,14 @@ impl<'a> Text<'a> {
             findings.add_column(source, (name, location), observed);
         }
         let (first_pair, _) = observed[0];
-        for unused in ranked.iter().filter(|other| text.columns().all(|used| used.name() != other.name())) {
+        for unused in sources.with_members().filter(|other| text.columns().all(|used| used.name() != other.name())) {
             let value = normalized(unused.text(first_pair).unwrap_or_default());
             let is_word = unused.column.type_name == "text" && value.len() >= 3;
             if is_word && !unused.varies(observed) && fixed.contains(&value) {
                 findings.resembling.push((location.to_owned(), unused.name().to_owned()));
             }
-            if observed.iter().all(|(pair, value)| unused.has_text(*pair, value)) {
+            let is_rival = unused.is_column() || text.columns().any(|used| !used.is_column());
+            if is_rival && observed.iter().all(|(pair, value)| unused.has_text(*pair, value)) {
                 findings.ambiguous.push((location.to_owned(), unused.name().to_owned()));
             }
         }
@@ -82,7 +89,12 @@ impl<'a> Text<'a> {
     }
 
     pub(super) fn template(&self) -> String {
-        self.write(|source| format!("{{column.{}}}", source.name()))
+        self.write(|source| format!("{{{}}}", source.placeholder))
+    }
+
+    /// Returns whether the template uses a column, and fits all pairs.
+    fn explains(&self, observed: &Observed<'_>) -> bool {
+        self.columns().next().is_some() && observed.iter().all(|(pair, value)| self.fits(*pair, value))
     }
 
     /// Returns whether the template produces `value` from the row of this pair.
@@ -171,7 +183,7 @@ fn length_at(source: &SourceColumn<'_>, varies: bool, pair: usize, text: &str, o
     let (before, rest) = text.split_at(offset);
     let after = rest.strip_prefix(value)?;
     let mut neighbours = before.chars().next_back().into_iter().chain(after.chars().next());
-    let is_number = has_type(source.column, NUMBERS);
+    let is_number = has_type(&source.column, NUMBERS);
     let is_delimited = match (varies, source.column.is_unique) {
         // A column whose value varies hardly matches by chance, but a number must not be part of a longer one.
         (true, _) => !is_number || neighbours.all(|c| !c.is_ascii_digit()),

@@ -40,13 +40,22 @@ fn learn(more_columns: &str, text: &str) -> (usize, Vec<super::Setting>) {
 
 /// Like `learn`, with messages for only the first `count` rows.
 fn learn_from(count: usize, more_columns: &str, text: &str) -> (usize, Vec<super::Setting>) {
-    let (tables, streams) = ([table(&format!("{COLUMNS}{more_columns}"))], streams(&["s.> t.*"]));
-    let messages = (1..=count).map(|number| message(text, number)).collect();
+    let (pairs, settings, _) = learn_messages(more_columns, (1..=count).map(|number| message(text, number)).collect());
+    (pairs, settings)
+}
+
+/// Like `learn`, with any messages. Also returns the notes and warnings.
+fn learn_messages(more_columns: &str, messages: Vec<RecentMessage>) -> (usize, Vec<super::Setting>, Vec<String>) {
+    learn_table(&format!("{COLUMNS}{more_columns}"), messages)
+}
+
+fn learn_table(columns: &str, messages: Vec<RecentMessage>) -> (usize, Vec<super::Setting>, Vec<String>) {
+    let (tables, streams) = ([table(columns)], streams(&["s.> t.*"]));
     let samples = [StreamSample { stream: &streams[0], messages, failure: None }];
     let guess = ConfigPlan::guess(&tables, &streams);
     let pairing = Candidates::new(&samples, &redaction()).pair(&guess, &tables);
-    let (plan, _) = learned_plan(&guess, &pairing, &samples, &redaction());
-    (pairing.tables.iter().map(|pairs| pairs.messages.len()).sum(), plan.settings())
+    let (plan, lines) = learned_plan(&guess, &pairing, &samples, &redaction());
+    (pairing.tables.iter().map(|pairs| pairs.messages.len()).sum(), plan.settings(), lines)
 }
 
 #[test]
@@ -186,6 +195,76 @@ fn counters_dates_attributes_and_values_of_few_payloads_stay_out_of_templates() 
         assert_has(&settings, &format!("body={{d:{{column.payload}}{expected}"));
     }
     assert_has(&learn("", r#"s.2027.01.04 {"n":#}"#).1, "route.subject=s.{event_type}?");
+}
+
+#[test]
+fn a_member_of_a_json_column_explains_only_what_no_column_does() {
+    let meta = r#"; doc jsonb = {"to":{"zone":"eu"},"v":7,"app":"shop","path":"a.b","ref":"k1"} | {"to":{"zone":"us"},"v":8,"app":"shop","path":"a.c","ref":"k2"} | {"to":{"zone":"jp"},"v":9,"app":"shop","path":"a.d","ref":"k3"}"#;
+    // `ZONE` and `NUMBER` stand for the members `to.zone` and `v` of a message's row.
+    for (text, expected) in [
+        (r#"s.ZONE.@ {"n":#}"#, "route.subject=s.{json.doc.to.zone}.{event_type}? subjects=[s.>]"),
+        (r#"s.x Zone=ZONE {"n":#}"#, "headers.text=[Zone:_{json.doc.to.zone}] headers.columns=-"),
+        (r#"s.x {"d":{"n":#},"z":"ZONE","w":NUMBER}"#, "body={d:{column.payload},z:{json.doc.to.zone},w:{json.doc.v}}"),
+        (r#"s.x {"d":{"n":#},"w":"NUMBER"}"#, "body={d:{column.payload},w:{json.doc.v:text}}"),
+        (r#"s.x {"d":{"n":#},"t":{"zone":"ZONE"}}"#, "body={d:{column.payload},t:{json.doc.to}}"),
+        // A member that never varies needs a related name.
+        (r#"s.x {"d":{"n":#},"app":"shop","by":"shop"}"#, "body={d:{column.payload},app:{json.doc.app},by:shop}?"),
+        // A column comes first, even with fixed text.
+        (r#"s.x Ref=k# {"n":#}"#, "headers.text=[Ref:_k{column.id}]?"),
+        // A member can be neither the ordering key nor the id, and its dots would be escaped.
+        (r#"s.x Aggregate-Id=ZONE Nats-Msg-Id=ZONE {"n":#}"#, "aggregate_id=id? id=id headers.text=-"),
+        (r#"s.a.LETTER {"n":#}"#, "route.subject=s.a.{event_type}? event_type=type"),
+    ] {
+        let of_row = |number: usize| {
+            let text = text.replace("ZONE", ["eu", "us", "jp"][number - 1]);
+            message(
+                &text.replace("NUMBER", &(number + 6).to_string()).replace("LETTER", &"bcd"[number - 1..number]),
+                number,
+            )
+        };
+        let (_, mut settings, _) = learn_messages(meta, (1..=3).map(of_row).collect());
+        for setting in &mut settings {
+            setting.value = values::json(setting.value.to_string().replace(": ", ":_")).unwrap();
+        }
+        assert_has(&settings, expected);
+    }
+}
+
+#[test]
+fn a_payload_that_the_relay_extends_is_not_reduced_to_the_members_of_the_sample() {
+    let doc = r#"id int8 unique = 1 | 2 | 3; payload jsonb = {"a":"x1y"} | {"a":"x2z"} | {"a":"x3w"}"#;
+    let body = |number: usize| format!(r#"s.x Nats-Msg-Id=# {{"a":"{}","id":#}}"#, ["x1y", "x2z", "x3w"][number - 1]);
+    let messages = (1..=3).map(|number| message(&body(number), number)).collect();
+    let (pairs, settings, _) = learn_table(doc, messages);
+    assert_eq!(pairs, 3);
+    assert_has(&settings, "body=- payload=payload");
+}
+
+#[test]
+fn the_commit_time_replaces_the_time_of_publication_but_no_other_time() {
+    // The messages were stored at 23:00 UTC.
+    let created = |hour: u8| {
+        let times = [1, 2, 3].map(|n| format!("2027-01-04 {hour}:59:5{n}.5"));
+        format!("; created_at timestamp = {}", times.join(" | "))
+    };
+    for (columns, name, time, expected) in [
+        (String::new(), "at", "2027-01-04T22:59:59.#Z", Some("{commit_time}")),
+        (created(22), "at", "2027-01-05T01:00:00+02:00", Some("{commit_time}")),
+        (created(22), "at", "2027-01-04T22:59:5#.5Z", Some("{column.created_at}")),
+        (created(16), "at", "2027-01-04T22:59:5#.5Z", None),
+        (String::new(), "at", "2027-01-04T23:05:00.#Z", None),
+        (String::new(), "at", "2027-01-04T22:00:00.#Z", None),
+        (String::new(), "signature_time", "2027-01-04T22:59:59.#Z", None),
+    ] {
+        let text = format!(r#"s.x {name}={time} {{"d":{{"n":#}},"{name}":"{time}"}}"#);
+        let (_, settings, lines) = learn_messages(&columns, (1..=3).map(|number| message(&text, number)).collect());
+        let value = |key: &str| settings.iter().find(|setting| setting.key == key).map(|setting| setting.value.clone());
+        let member = expected.map(|placeholder| format!(r#","at":"{placeholder}""#)).unwrap_or_default();
+        assert_eq!(value("outbox.body").unwrap(), format!(r#"{{"d":"{{column.payload}}"{member}}}"#), "{time}");
+        assert_eq!(value("headers.text"), expected.map(|placeholder| [format!("at: {placeholder}")].into()), "{time}");
+        let says_so = lines.iter().any(|line| line.contains("time of publication into $.at, header at;"));
+        assert_eq!(says_so, expected == Some("{commit_time}"), "{time}: {lines:?}");
+    }
 }
 
 #[test]
