@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::{Config, DiscardPolicy, Source};
 use waljet_integration::{
     LIMIT, PrintedFault, broker, edit_stream, fails, follow_hint, found, found_warning, good, insert, newest,
-    not_ready, rig, run_cli, run_cli_with, settings, sql_on,
+    not_ready, rig, run_cli, run_cli_with, settings, sql_on, until_true,
 };
 use waljet_testbed::{Pooler, STREAM, wait_for};
 
@@ -112,21 +112,29 @@ async fn check_warns_of_streams_that_skip_sequences_by_design() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn check_warns_of_a_second_slot_for_the_same_table_and_stream() -> Result<()> {
-    const WARNING: &str = "is also used to publish this outbox";
+async fn a_second_slot_for_the_same_table_and_stream_is_rejected_until_the_first_is_dropped() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     insert(&rig, 1..=1).await?;
     rig.settle(LIMIT).await?;
     rig.relay()?.terminate(LIMIT)?;
-    assert!(!good(&rig).await?.contains(WARNING));
+    good(&rig).await?;
     rig.set("postgres.slot", "second")?;
-    found_warning(&rig, WARNING, "--slot waljet").await?;
-    sql_on(&rig, "SELECT pg_create_logical_replication_slot('second', 'pgoutput')").await?;
-    found_warning(&rig, WARNING, "pg_drop_replication_slot('second')").await?;
+    found(&rig, "second-relay").await?.says(&["\"waljet\"", "public.outbox"]).hints(&["slot drop --yes --slot waljet"]);
+    fails(&rig, &["init", "--backfill"], 1, "second-relay").await?;
+    fails(&rig, &["run", "--catch-up"], 3, "second-relay").await?;
+    until_true(&rig, "SELECT array_agg(slot_name) = '{waljet}' AND NOT bool_or(active) FROM pg_replication_slots")
+        .await?;
     rig.set("nats.stream", "SHADOW")?;
-    assert!(!run_cli(&rig, &["check"]).await?.out.contains(WARNING));
-    Ok(())
+    assert!(!run_cli(&rig, &["check"]).await?.out.contains("second-relay"));
+
+    rig.set("nats.stream", STREAM)?;
+    for command in [&["slot", "drop", "--yes", "--slot", "waljet"][..], &["init", "--backfill"]] {
+        let printed = run_cli(&rig, command).await?;
+        ensure!(printed.code == 0, "{}", printed.err);
+    }
+    good(&rig).await?;
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -134,7 +134,8 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             preflight.postgres.extend(Box::pin(timers::check(config)).await);
             preflight.postgres.extend(waljet_relay::catch_up::check_order(&config.relay).await);
             preflight.postgres.extend(waljet_relay::catch_up::check_record(&config.relay).await);
-            preflight.postgres.extend(second_slot);
+            let is_reported = preflight.is_second_relay();
+            preflight.postgres.extend(second_slot.filter(|_| !is_reported));
             preflight.postgres.extend(roles::with_access(&config.relay).await);
         }
         let source = &config.relay.source;

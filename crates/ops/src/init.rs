@@ -42,7 +42,7 @@ use waljet_postgres::{
     Failover, Grant, ProvisionOptions, ProvisionTable, StepOutcome, StepResult, TableName, relay_grants, standby,
 };
 use waljet_relay::retention::cleans_up;
-use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, observe};
+use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, observe, second_relay};
 
 pub use self::added_tables::AddedRows;
 pub use self::backfill::{backfill, publish_existing};
@@ -194,6 +194,9 @@ async fn check(
         Err(failure) if failure.exit == Exit::Usage => return Err(failure),
         start => start,
     };
+    if let Some(fault) = second_relay::find(relay).await {
+        Box::pin(can_start::stop_or_warn(relay, request, vec![fault], reporter)).await?;
+    }
     let (slot_check, outbox_check) =
         tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, request, &flags)));
     let slot = match (slot_check, outbox_check) {

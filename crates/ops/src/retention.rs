@@ -21,7 +21,7 @@ use waljet_relay::coverage;
 use waljet_relay::error::RETENTION;
 use waljet_relay::journal::{self, Expiry};
 use waljet_relay::readers::Readers;
-use waljet_relay::retention::{check_broker, clean_up, dead_letter_ids, old_partitions};
+use waljet_relay::retention::{OtherRelays, check_broker, clean_up, dead_letter_ids, old_partitions};
 use waljet_relay::source::is_read;
 use waljet_relay::{CheckpointStore, RelayOptions, RetentionMode, checkpoint};
 
@@ -78,6 +78,8 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
 
         let dead_letters = dead_letter_ids(relay).await?;
         let (mut reports, mut remarks) = (Vec::new(), Vec::new());
+        let others = OtherRelays::read(relay, &cleaner, &checkpoint).await?;
+        remarks.extend(others.holdup.iter().map(|fault| hint!("warning: {}", explain_read_failure(fault))));
         let last_sequence = checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence);
         let precheck = async {
             if asks_nats(relay, effect) {
@@ -107,8 +109,8 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             } else {
                 None
             };
-            for (index, (table, name)) in tables.into_iter().enumerate() {
-                let Some(clean_up) = clean_up(relay, (table, name), &published, &dead_letters) else {
+            for (index, (table, name)) in tables.into_iter().enumerate().filter(|(_, (_, name))| !others.keep(name)) {
+                let Some(clean_up) = clean_up(relay, (table, name), &published, &dead_letters, &others) else {
                     remarks.push(hint!(
                         "{name} has no column with the time of the insert: only a running relay can clean it up"
                     ));

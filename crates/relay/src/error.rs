@@ -5,6 +5,8 @@ pub use waljet_pipeline::error::RETENTION;
 
 /// A replay that is not possible as requested.
 pub const REPLAY: Code = Code::halt("replay");
+/// Another relay publishes the same table to the same stream.
+pub const SECOND_RELAY: Code = Code::halt("second-relay");
 /// Traces are not reaching the collector.
 pub(crate) const TRACE_EXPORT: Code = Code::retry("trace-export");
 
@@ -23,8 +25,15 @@ pub const CODES: &[(Code, &str)] = &[
     (
         RETENTION,
         "`waljet retention` cannot delete old outbox rows at the moment. Either a running relay is already doing the \
-         cleanup, or waljet cannot confirm which rows are stored in the stream. If a relay is running, leave the \
+         cleanup, or waljet cannot confirm which rows are stored in the stream of each relay that reads the table. If a relay is running, leave the \
          cleanup to it. Otherwise follow the hint, and run the command again.",
+    ),
+    (
+        SECOND_RELAY,
+        "A relay with another `postgres.slot` already publishes this table to this stream. A second one would store \
+         the events out of order, and some of them twice. A standby needs the same configuration as the active relay, \
+         including its slot. A relay for another stream needs its own `nats.stream`. To give a relay another slot, \
+         stop it and drop its old slot first.",
     ),
     (
         TRACE_EXPORT,

@@ -40,6 +40,7 @@ mod readiness;
 pub mod replay;
 mod replay_handshake;
 pub mod retention;
+pub mod second_relay;
 pub mod service;
 pub mod source;
 pub mod spans;

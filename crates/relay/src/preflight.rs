@@ -14,10 +14,11 @@ use waljet_postgres::{CLEAN_UP, SCHEMA_CHECK, SharedConnection, SharedControlCon
 
 use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
+use crate::error::SECOND_RELAY;
 use crate::observe::{Depth, add_restoration, observe};
 use crate::retention::cleans_up;
 use crate::{Call, CheckpointStore, DeadLetterStore, RelayOptions};
-use crate::{coverage, existing_slot, journal};
+use crate::{coverage, existing_slot, journal, second_relay};
 
 /// The codes for missing objects that `waljet init` creates.
 const MADE_BY_INIT: [Code; 6] =
@@ -62,6 +63,7 @@ impl Preflight {
             }
             if was_reached(&postgres) {
                 postgres.extend(clean_up);
+                postgres.extend(second_relay::find(config).await.map(|fault| Check::fault("other relays", fault)));
                 postgres.extend(coverage::faults(config, &config.source.changes).map(|(_, fault)| {
                     let what = format!("{} [{}]", fault.message, fault.code);
                     Check::warning("outbox tables", what, fault.advice.unwrap_or_default())
@@ -140,11 +142,18 @@ impl Preflight {
         self.postgres.iter().any(|check| matches!(&check.finding, Finding::Fault(fault) if fault.code == TABLE_MISSING))
     }
 
+    /// Returns whether another relay publishes the same table to the same stream.
+    pub fn is_second_relay(&self) -> bool {
+        self.postgres.iter().any(|check| matches!(&check.finding, Finding::Fault(fault) if fault.code == SECOND_RELAY))
+    }
+
     /// Returns the faults: first those that stop the start, then those that may be temporary.
     pub(crate) fn into_faults(self) -> (Vec<Fault>, Vec<Fault>) {
+        // What a second relay lacks, such as its slot, is no gap, and must not start a repair.
+        let is_second_relay = self.is_second_relay();
         let faults = self.postgres.into_iter().chain(self.nats).filter_map(|check| match check.finding {
-            Finding::Fault(fault) => Some(fault),
-            Finding::Good(_) | Finding::Warning { .. } => None,
+            Finding::Fault(fault) if !is_second_relay || fault.code == SECOND_RELAY => Some(fault),
+            _ => None,
         });
         faults.partition(|fault| fault.action != Action::Retry)
     }

@@ -3,9 +3,11 @@
 //!
 //! Each round checks the stream, finds out how far the readers (consumers, webhook endpoints and durable consumers
 //! of NATS) are, expires old events, removes their rows, and trims the journal (PostgreSQL's index of published events).
-//! Nothing is removed while events may be missing: after a gap, or with holes in the middle of the stream.
+//! Nothing is removed while events may be missing: after a gap, or with holes in the middle of the stream. A row
+//! also stays until the [other relays](OtherRelays) of its table have published it.
 
 mod large;
+mod other_relays;
 mod schedule;
 
 use std::convert::Infallible;
@@ -24,6 +26,7 @@ use waljet_postgres::error::STANDBY;
 use waljet_postgres::{CleanUp, Cleaner, CleansUp, Deletes, OldPartitions, PartitionChanges, ServerError, TableName};
 
 use self::large::{LargeTables, count};
+pub use self::other_relays::OtherRelays;
 use self::schedule::CleanupSchedule;
 use crate::assemble::{FaultSummary, StatusViews};
 use crate::broker::NatsStreamView;
@@ -252,17 +255,19 @@ async fn clean(config: &RelayOptions, state: &mut CleanupState, views: &StatusVi
         // no such checkpoint, or its snapshot is unusable, this round removes no rows.
         let passed = passed.advance(&checkpoint, &readers).filter(|passed| stored.add(passed, Instant::now()));
         let Some(last) = passed.as_ref().map(sequence) else { return expired };
-        let tables = config.tables().filter(|(_, name)| !config.source.changes.is_pending(name));
-        let tables = tables.filter_map(|table| clean_up(config, table, stored, &dead)).collect();
         let Some((open_cleaner, _)) = cleaner.as_mut().filter(|_| config.retention.mode.is_some()) else {
             return expired;
         };
+        let mut others = OtherRelays::read(config, open_cleaner, &checkpoint).await?;
+        let held_up = others.holdup.take().map_or(Ok(()), Err);
+        let tables = config.tables().filter(|(_, name)| !config.source.changes.is_pending(name) && !others.keep(name));
+        let tables = tables.filter_map(|table| clean_up(config, table, stored, &dead, &others)).collect();
         let mut outbox = Tables::new(config);
         let swept_to =
             Box::pin(remove(config, open_cleaner, &mut outbox, tables, last, &mut next_scans.full_scan, views)).await?;
         close(config, cleaner, deletes);
         Box::pin(trim(config, outbox, last, &mut next_scans.trim)).await;
-        journal::release_pages(config, swept_to).await.and(expired)
+        journal::release_pages(config, swept_to).await.and(expired).and(held_up)
     };
     lock.during(Box::pin(round)).await
 }
@@ -368,6 +373,7 @@ pub fn clean_up<'a>(
     (table, name): (&'a OutboxTable, &'a TableName),
     stored: &'a Snapshots,
     dead: &'a [String],
+    others: &'a OtherRelays,
 ) -> Option<CleanUp<'a>> {
     let created_at = table.columns.created_at.as_deref();
     let keep = config.retention.keep;
@@ -385,9 +391,9 @@ pub fn clean_up<'a>(
         keep,
         since: config.retention.rows_since,
         until: None,
-        stored: &snapshot?.snapshot,
+        stored: others.limit(&snapshot?.snapshot)?,
         polled: config.polls().then_some(config.source.slot.as_str()),
         // A dead letter from before the table got its id prefix has the plain id of its row, which is used as it is.
-        dead: dead.iter().map(|id| ids.row_id(id).unwrap_or(id)).collect(),
+        dead: dead.iter().chain(&others.dead).map(|id| ids.row_id(id).unwrap_or(id)).collect(),
     })
 }

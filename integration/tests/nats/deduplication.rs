@@ -1,9 +1,9 @@
 //! Ids: what they are good for, and what happens when two events share one.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use tokio_postgres::Client;
-use waljet_integration::{LIMIT, broker, found_warning, insert, newest, run_cli_with, stored};
-use waljet_testbed::{Program, ProgramOptions, Rig, connect, wait_for};
+use waljet_integration::{LIMIT, broker, found_warning, insert, newest, stored};
+use waljet_testbed::{connect, wait_for};
 
 use crate::dead_letters::wait_for_dead_letters;
 
@@ -58,16 +58,6 @@ async fn an_id_that_was_used_before_is_a_dead_letter_in_chain_mode() -> Result<(
 }
 
 /// Starts another relay on the same stream, with this in its environment.
-async fn another(rig: &Rig, env: &[(&str, &str)]) -> Result<Program> {
-    let printed = run_cli_with(rig, env, &["init"]).await?;
-    ensure!(printed.code == 0, "{}", printed.err);
-    let mut options: ProgramOptions = rig.program_options(&["run"]);
-    options.log.set_file_name("another.log");
-    let off = [("WALJET_ADMIN__LISTEN", "off")];
-    options.env = env.iter().chain(&off).map(|(name, value)| (name.into(), value.into())).collect();
-    Program::start(options)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_numbers_its_events_is_warned_about() -> Result<()> {
     let mut rig = newest().await?;
@@ -85,37 +75,6 @@ async fn a_table_that_numbers_its_events_is_warned_about() -> Result<()> {
     rig.up().await?;
     found_warning(&rig, "ids are numbers (column \"id\" is bigint) and only unique in this table", "outbox.id_prefix")
         .await?;
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn two_relays_on_two_slots_of_one_table_store_each_event_once() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.up().await?;
-    let mut other = another(&rig, &[("WALJET_POSTGRES__SLOT", "blue")]).await?;
-    let log = other.log();
-    let workload = waljet_testbed::WorkloadOptions {
-        rate: Some(100.0),
-        ..waljet_testbed::WorkloadOptions::new(rig.postgres.url())
-    };
-    let workload = waljet_testbed::Workload::start(workload).await?;
-    wait_for("events to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > 200)).await?;
-    // The handover: the old relay stops cleanly, and the new one continues.
-    let exit = rig.relay()?.terminate(LIMIT)?.0;
-    ensure!(exit.success(), "{exit}");
-    workload.stop().await;
-    let client = connect(&rig.postgres.url()).await?;
-    wait_for("the new relay to have confirmed all", LIMIT, async || {
-        let sql =
-            "SELECT confirmed_flush_lsn >= pg_current_wal_lsn() FROM pg_replication_slots WHERE slot_name = 'blue'";
-        Ok::<_, anyhow::Error>(client.query_one(sql, &[]).await?.try_get::<_, bool>(0)?)
-    })
-    .await
-    .with_context(|| format!("{log}{}", other.log()))?;
-    ensure!(other.ended()?.is_none(), "{}", other.log());
-    let comparison = rig.compare().await?;
-    println!("{comparison}");
-    ensure!((comparison.lost, comparison.duplicated, comparison.unexpected) == (0, 0, 0), "{comparison}");
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use waljet_integration::{LIMIT, newest, sql_on, stored, until_true};
 
-use super::{EVENT, count, printed, says, shell};
+use super::{EVENT, count, says, shell};
 
 const FLAGS: &str = "--slot my_slot --publication mine";
 const NAMED: &str = "add --slot my_slot";
@@ -31,15 +31,11 @@ async fn commands_that_read_take_the_only_slot_and_the_others_name_it() -> Resul
         let output = says(&terminal, command, 3, &["--slot my_slot", "[slot-missing]"])?;
         ensure!(["using --slot", "in no slot", "pg_drop"].iter().all(|wrong| !output.contains(wrong)), "{output}");
     }
-    says(&terminal, "waljet run --slot waljet --publication mine", 4, &["no relay has used slot \"waljet\""])?;
+    says(&terminal, "waljet run --slot waljet --publication mine", 3, &["[second-relay]", "--slot my_slot"])?;
     says(&terminal, "waljet repair --yes", 3, &[NAMED])?;
-    says(&terminal, "waljet repair --yes --publication mine", 1, &[NAMED, "no relay has used"])?;
+    says(&terminal, "waljet repair --yes --publication mine", 3, &[NAMED, "[second-relay]"])?;
     says(&terminal, "waljet slot drop --yes", 1, &[NAMED])?;
-    ensure!(count(&rig.postgres.url(), "pg_replication_slots").await? == 1);
-
-    // A second slot may be wanted. If it is not, the hint keeps the one that has the position.
-    terminal.run("waljet init --slot waljet --skip-existing")?;
-    sql_on(&rig, printed(&terminal.try_run("waljet check")?.1, "SELECT pg_drop")?).await?;
+    says(&terminal, "waljet init --slot waljet --skip-existing", 1, &["[second-relay]"])?;
     until_true(&rig, "SELECT array_agg(slot_name) = '{my_slot}' FROM pg_replication_slots").await
 }
 
@@ -85,7 +81,7 @@ async fn a_command_polls_like_the_only_relay_and_chooses_none_of_two() -> Result
     let rig = newest().await?;
     let (mut terminal, polling) = (shell(&rig)?, "WALJET_POSTGRES__SOURCE=poll waljet --slot my_slot");
     terminal.run(&format!("{polling} init"))?;
-    let _relay = terminal.start(&format!("{polling} run"))?;
+    let mut relay = terminal.start(&format!("{polling} run"))?;
     rig.ready().await?;
     sql_on(&rig, EVENT).await?;
     says(&terminal, "waljet wait", 0, &["using --slot my_slot"])?;
@@ -97,6 +93,9 @@ async fn a_command_polls_like_the_only_relay_and_chooses_none_of_two() -> Result
     let (_, output) = terminal.try_run("WALJET_ADMIN__LISTEN=off WALJET_OUTBOX__TABLE=more waljet run")?;
     ensure!(output.contains(NAMED), "{output}");
 
-    terminal.run("WALJET_POSTGRES__SOURCE=poll waljet --slot second init --skip-existing")?;
+    let second = "WALJET_POSTGRES__SOURCE=poll waljet --slot second init --skip-existing";
+    says(&terminal, second, 1, &["[second-relay]"])?;
+    relay.terminate(LIMIT)?;
+    terminal.run(second)?;
     says(&terminal, "waljet check", 3, &["add --slot my_slot or --slot second"]).map(drop)
 }

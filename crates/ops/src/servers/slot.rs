@@ -7,15 +7,12 @@ use waljet_config::Config;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_job::Reporter;
 use waljet_postgres::error::PRIVILEGE;
-use waljet_postgres::installation::{Installation, InstallationLocation, RelayRecord, Relays};
+use waljet_postgres::installation::{DEV_CHECKPOINT, Installation, InstallationLocation, RelayRecord, Relays};
 use waljet_postgres::publication::fingerprint;
 use waljet_postgres::publication_of;
 use waljet_relay::CheckpointStore;
 
 use super::Choice;
-
-/// The name of the checkpoint of `waljet dev`, whose stream ends with its process.
-const DEV_CHECKPOINT: &str = "waljet_dev";
 
 /// Which slot a command uses if none is configured, and the default slot is not set up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

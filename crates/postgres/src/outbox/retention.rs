@@ -28,6 +28,7 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, STANDBY, hint_grant};
+use crate::installation::RelayState;
 use crate::options::TableName;
 use crate::outbox::time_zone::earliest_value_at;
 use crate::outbox::writer::SqlSnapshot;
@@ -65,7 +66,7 @@ pub struct CleanUp<'a> {
     /// Rows that were written since this time stay, and so do partitions that end after it.
     pub until: Option<Timestamp>,
     /// The snapshot of a checkpoint. All rows that are visible in it are stored.
-    pub stored: &'a str,
+    pub stored: String,
     /// The ids of dead letters, and of events that wait for one. Their rows are kept.
     pub dead: Vec<&'a str>,
     /// The name of the checkpoint, if the table is polled.
@@ -88,7 +89,7 @@ impl CleanUp<'_> {
 
     /// Returns the condition for rows that may be deleted.
     fn condition(&self) -> String {
-        let mut all = vec![format!("({})", SqlSnapshot::new(self.stored).is_deletable(self.xid))];
+        let mut all = vec![format!("({})", SqlSnapshot::new(&self.stored).is_deletable(self.xid))];
         if let Some(created_at) = self.created_at {
             all.push(format!("{} < {}", quote_ident(created_at), earliest_value_at(self.zone, &self.cut_off())));
             let is_later = |since| format!("{} >= {}", quote_ident(created_at), timestamptz(since));
@@ -223,6 +224,11 @@ impl Cleaner {
     #[must_use]
     pub fn history(&self) -> History {
         self.history
+    }
+
+    /// Reads the relays of the database.
+    pub async fn relays(&self) -> Result<Vec<RelayState>, Fault> {
+        RelayState::read(&self.control).await
     }
 
     /// Returns the condition for rows that may be deleted on this server. For a polled table, it also requires that the
@@ -454,7 +460,7 @@ mod tests {
             zone: &ColumnZone::Exact,
             not_before: None,
             keep: Duration::from_secs(90),
-            stored: "5:9:6",
+            stored: "5:9:6".to_owned(),
             since: None,
             until: None,
             dead: vec!["a'b"],

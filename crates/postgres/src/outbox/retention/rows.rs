@@ -107,7 +107,7 @@ impl Cleaner {
 
     /// Counts the rows that match `has_id` but are too new for the snapshot, and may become deletable with a later one.
     pub async fn count_waiting(&self, clean_up: &CleanUp<'_>, has_id: &str) -> Result<u64, Fault> {
-        let (table, is_new) = (clean_up.table.quoted(), SqlSnapshot::new(clean_up.stored).written_since());
+        let (table, is_new) = (clean_up.table.quoted(), SqlSnapshot::new(&clean_up.stored).written_since());
         let sql = format!("{BY_INDEX}SELECT count(*) AS waiting FROM {table} WHERE {has_id} AND {is_new}");
         parsed(&self.control.row(&clean_up.context(), &sql).await?, "waiting")
     }
