@@ -6,18 +6,10 @@ use anyhow::{Result, ensure};
 use waljet_integration::{newest, status};
 use waljet_testbed::{Rig, large_transaction, wait_for};
 
-use crate::common::bounds::{LIMIT, memory_kib, size};
+use crate::common::bounds::{LIMIT, memory_kib, peak_kib, size};
 
 /// The most memory that the relay may take, in MiB: what is documented for a transaction of any size.
 const MOST_MIB: u64 = 64;
-
-/// The most memory that a process has had, in KiB. Its code counts with at most 32 MiB, since the code of an unoptimized
-/// program alone comes close to the limit. `code_before` is an earlier `RssFile`: the kernel may have reclaimed code
-/// that was resident at the peak.
-fn peak_kib(pid: u32, code_before: Option<u64>) -> Option<u64> {
-    let code = memory_kib(pid, "RssFile").max(code_before)?;
-    Some(memory_kib(pid, "VmHWM")? - code.saturating_sub(32 << 10))
-}
 
 /// Rows of the large transaction.
 fn large_rows() -> u32 {

@@ -15,6 +15,7 @@ mod routes;
 mod subject_column;
 mod tables;
 mod templates;
+mod tenants;
 mod time_zones;
 mod values;
 

@@ -77,7 +77,7 @@ async fn restart(rig: &mut Rig) -> Result<()> {
 }
 
 /// Waits until the checkpoint's snapshot has passed all rows of a tenant.
-async fn until_passed(rig: &Rig, tenant: &str) -> Result<()> {
+pub(super) async fn until_passed(rig: &Rig, tenant: &str) -> Result<()> {
     let shown = "bool_and(pg_visible_in_snapshot(o.xid, snapshot::pg_snapshot))";
     until_true(rig, &format!("SELECT {shown} FROM {tenant}.outbox o, waljet.checkpoint")).await
 }
