@@ -34,6 +34,7 @@ mod replay;
 mod report;
 mod search;
 mod straightforward;
+mod tenants;
 mod timers;
 mod warm;
 mod webhooks;
@@ -60,6 +61,7 @@ usage: ./bench [OPTION]...
        ./bench --refill [OPTION]...      a lost stream of a million events, beside their backlog; see --refill --help
        ./bench --replay [OPTION]...      a replay of a million events, beside their backlog; see --replay --help
        ./bench --search [OPTION]...      the events of one aggregate among a million; see --search --help
+       ./bench --tenants [OPTION]...     1,000 tables that match a pattern, beside one table; see --tenants --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
   --rounds N         how often each is measured; 3
@@ -157,6 +159,9 @@ async fn main() -> Result<()> {
     }
     if args.next_if_eq("--search").is_some() {
         return Box::pin(search::run(args)).await;
+    }
+    if args.next_if_eq("--tenants").is_some() {
+        return Box::pin(tenants::run(args)).await;
     }
     if args.peek().is_some_and(|arg| matches!(arg.as_str(), "--help" | "-h")) {
         println!("{USAGE}");

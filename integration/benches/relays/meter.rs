@@ -102,6 +102,11 @@ pub(crate) fn present_memory(pid: u32) -> Result<f64> {
     memory(pid, "VmRSS:")
 }
 
+/// The memory that a process shares with no other, in MiB.
+pub(crate) fn private_memory(pid: u32) -> Result<f64> {
+    memory(pid, "RssAnon:")
+}
+
 fn memory(pid: u32, which: &str) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).context("read the memory of a process")?;
     let line =

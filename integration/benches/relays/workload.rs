@@ -53,6 +53,11 @@ impl Backlog {
 
     /// Commits the events.
     pub(crate) async fn write(&self, client: &Client) -> Result<()> {
+        self.write_with(client, "").await
+    }
+
+    /// Commits the events, and begins each transaction with a statement of PL/pgSQL, in which `t` is its number.
+    pub(crate) async fn write_with(&self, client: &Client, first: &str) -> Result<()> {
         let Self { events, together, payload, .. } = *self;
         let transactions = events / together;
         // A repeated character would be compressed to nothing.
@@ -68,7 +73,7 @@ impl Backlog {
         }
         client
             .batch_execute(&format!(
-                "DO $$ BEGIN FOR t IN 1..{transactions} LOOP
+                "DO $$ BEGIN FOR t IN 1..{transactions} LOOP {first}
                      INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
                      SELECT 'order', ((t + n) % 1000)::text, 'paid', jsonb_build_object('filler', repeat('x', {payload}))
                      FROM generate_series(1, {together}) n;
