@@ -20,17 +20,21 @@ BEGIN
     END IF;
     IF to_regclass('waljet.covered_table') IS NULL AND to_regclass('waljet.checkpoint') IS NOT NULL THEN
         CREATE TABLE waljet.covered_table (
-            slot        text NOT NULL,
-            outbox_name text NOT NULL,
-            outbox      oid  NOT NULL,
-            state       text NOT NULL,
-            not_before  pg_lsn,
+            slot         text NOT NULL,
+            outbox_name  text NOT NULL,
+            outbox       oid  NOT NULL,
+            state        text NOT NULL,
+            not_before   pg_lsn,
+            searched_at  timestamptz,
+            searched_xid xid8,
             PRIMARY KEY (slot, outbox_name)
         );
-        COMMENT ON TABLE waljet.covered_table IS 'The outbox tables of a relay that has several.';
+        COMMENT ON TABLE waljet.covered_table IS 'The outbox tables and the patterns of a relay that has several tables.';
         COMMENT ON COLUMN waljet.covered_table.outbox IS 'The OID by which the checkpoint lists the table. It stays after the table was dropped.';
-        COMMENT ON COLUMN waljet.covered_table.state IS 'covered, waiting, or why the rows of a new table may be published: empty, added or returned.';
+        COMMENT ON COLUMN waljet.covered_table.state IS 'pattern, covered, waiting, or why the rows of a new table may be published: empty, added or returned.';
         COMMENT ON COLUMN waljet.covered_table.not_before IS 'A new table is read once the checkpoint has passed its excluded rows, which end here.';
+        COMMENT ON COLUMN waljet.covered_table.searched_at IS 'The last search for a pattern, or the one before a waiting table was found. Older rows need a decision.';
+        COMMENT ON COLUMN waljet.covered_table.searched_xid IS 'The first transaction that had not ended before that search.';
 
         ALTER TABLE waljet.covered_table DISABLE ROW LEVEL SECURITY;
 

@@ -10,6 +10,7 @@ mod polling;
 
 use std::collections::HashSet;
 
+use waljet_event::patterns_overlap;
 use waljet_event::{InvalidPattern, check_pattern};
 use waljet_fault::Fault;
 use waljet_job::units::format_duration;
@@ -64,12 +65,20 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     let route = Route::with_bounds(&text("route.subject").unwrap_or_default(), unsafe_token, bounds.map(Into::into))?;
     // The tables that have a subject column or a template of their own, instead of `route.subject`.
     let mut own = Vec::new();
-    for (prefix, table) in tables(effective) {
+    // The first entry that matches a table counts, and a name has priority over a pattern.
+    let mut sections = tables(effective);
+    sections.sort_by_key(|(_, table)| table.is_pattern());
+    for (index, (prefix, table)) in sections.iter().enumerate() {
         let column = |key: &str| Some(column_names(&effective.text_if(&format!("{prefix}.columns.{key}"))?).current);
+        let is_later_pattern = |(_, other): &(String, TableName)| {
+            other.is_pattern() && patterns_overlap(&other.to_string(), &table.to_string())
+        };
         if let Some(subject) = column("subject") {
             own.push((table.to_string(), Template::of_column(&subject, &column("event_type").unwrap_or_default())));
         } else if let Some(template) = text(&format!("{prefix}.subject")) {
             own.push((table.to_string(), template.parse()?));
+        } else if sections[index + 1..].iter().any(is_later_pattern) {
+            own.push((table.to_string(), text("route.subject").unwrap_or_default().parse()?));
         }
     }
     let mut rules = Vec::new();
@@ -172,6 +181,19 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
         if !named.insert(table) {
             let what = format!("{} is listed twice as an outbox table", table_text(table));
             faults.push(values.conflict_because(&format!("{section}.table"), &what));
+        }
+    }
+    for (section, _) in tables.iter().filter(|(_, table)| table.is_pattern()) {
+        if ["nats", "none"].iter().any(|store| values.is("checkpoint.store", store)) {
+            let what = "a pattern needs checkpoint.store = \"postgres\", where the relay records its tables";
+            faults.push(values.conflict_because(&format!("{section}.table"), what));
+        }
+        let prefix = format!("{section}.id_prefix");
+        if values.plain(&prefix).is_some_and(|prefix| !prefix.is_empty()) {
+            let what = "all tables of the pattern would share it, so their numeric ids would collide";
+            faults.push(
+                values.conflict_because(&prefix, what).hint("remove it: numeric ids then get their table's name"),
+            );
         }
     }
     if tables.is_empty() && messages.is_none() && !values.faulty.iter().any(|path| path.ends_with(".table")) {

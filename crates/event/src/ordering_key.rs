@@ -16,4 +16,13 @@ impl OrderingKey {
         (aggregate_type, aggregate_id).hash(&mut hasher);
         Self(hasher.finish())
     }
+
+    /// Returns the key of the same aggregate within a table whose events never wait for those of another.
+    #[must_use]
+    pub fn within(self, table: Option<&str>) -> Self {
+        let Some(table) = table else { return self };
+        let mut hasher = DefaultHasher::new();
+        (self.0, table).hash(&mut hasher);
+        Self(hasher.finish())
+    }
 }

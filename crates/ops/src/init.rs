@@ -35,6 +35,8 @@ use waljet_fault::{Action, Fault, hint, shell_option};
 use waljet_job::{Exit, Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
 use waljet_postgres::error::{PUBLICATION_MISSING, TABLE_MISSING};
+use waljet_postgres::installation::coverage::list_first_tables;
+use waljet_postgres::installation::patterns::{MAX_TABLES, too_many};
 use waljet_postgres::installation::{is_complete, remove_mark};
 use waljet_postgres::provision::TableForm;
 use waljet_postgres::slot::{DEFAULT_CREATE_TIMEOUT, LONG_CREATE_TIMEOUT};
@@ -42,7 +44,7 @@ use waljet_postgres::{
     Failover, Grant, ProvisionOptions, ProvisionTable, StepOutcome, StepResult, TableName, relay_grants, standby,
 };
 use waljet_relay::retention::cleans_up;
-use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, observe, second_relay};
+use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, observe, patterns, second_relay};
 
 pub use self::added_tables::AddedRows;
 pub use self::backfill::{backfill, publish_existing};
@@ -183,6 +185,10 @@ async fn check(
     let relay = &config.relay;
     let options = &request.options_for_now(relay)?;
     let flags = request.superuser_flags(options.connect.user());
+    let matching = relay.outbox.tables.iter().filter(|table| relay.outbox.is_matched(table)).count();
+    if matching > MAX_TABLES {
+        return Err(Failure::usage([too_many(&format!("{matching} tables match {}", relay.table_names()))]));
+    }
     for Proposal { table, section } in Box::pin(proposed_columns::of_unfit_tables(relay)).await {
         reporter.warn(&hint!(
             "the relay will not start, because table {table} lacks configured columns; compare this section with \
@@ -245,6 +251,9 @@ async fn create(
         // longer applies. A backfill removes the mark itself, when it has finished.
         if !request.backfill && !matches!(start, Start::Publish | Start::Undecided(_)) {
             remove_mark(&options.connect).await?;
+            if is_new_slot && !relay.polls() && relay.outbox.has_patterns() {
+                Box::pin(list_first_tables(&relay.source)).await?;
+            }
         }
         create_parts(config, request, reporter).await?;
         if !request.without_stream {
@@ -323,9 +332,16 @@ async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn Ste
 ///
 /// The request does not fit the configuration.
 pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
-    let relay = &config.relay;
+    let relay = &patterns::without_matches(&config.relay);
     let mut text = format!("{}\n\n", waljet_postgres::subscribers::WARNING_SQL);
-    let options = ProvisionOptions { only_if_empty: !request.skip_existing, ..request.options(relay)? };
+    // Only the database knows which tables match, and a slot without them would skip their rows.
+    let create_slot = !relay.outbox.has_patterns();
+    if !create_slot {
+        text.push_str(
+            "-- Run waljet init afterwards: it adds the tables that match a pattern, and creates the slot.\n\n",
+        );
+    }
+    let options = ProvisionOptions { only_if_empty: !request.skip_existing, create_slot, ..request.options(relay)? };
     for statement in waljet_postgres::plan(&options) {
         text.push_str(&format!("-- {}\n{}\n\n", statement.what, statement.sql.trim_end()));
     }
@@ -373,12 +389,14 @@ impl InitRequest {
             // Ignore the columns that only templates use: they may be optional columns of waljet's own table.
             let fields = Columns { in_templates: Vec::new(), ..table.columns.clone() };
             // `init` can create only a table that has waljet's own columns.
-            let can_create = !fields.has_whole_type() && fields.required().all(is_standard);
+            let can_create =
+                !relay.outbox.is_matched(table) && !fields.has_whole_type() && fields.required().all(is_standard);
             ProvisionTable { name: name.clone(), form: can_create.then_some(form) }
         };
         let tables = relay.tables().map(table).collect();
         let options = ProvisionOptions::new(source.connect.clone(), tables, &source.publication, &source.slot);
         Ok(ProvisionOptions {
+            patterns: source.patterns.clone(),
             message_prefix: relay.outbox.message_prefix.clone(),
             polled: source.polled.clone(),
             index: !self.without_index,

@@ -11,7 +11,7 @@ mod table;
 use waljet_config::database_url::exported;
 use waljet_config::{Config, Inputs, NATS_URL};
 use waljet_job::{Failure, Reporter, halt};
-use waljet_relay::coverage;
+use waljet_relay::{coverage, patterns};
 
 pub use self::installation::{OfServe, with_source_of_serve};
 pub use self::slot::UnnamedSlot;
@@ -71,9 +71,11 @@ impl Choice {
         Ok(())
     }
 
-    /// Leaves out the outbox tables that the relay does not read. If that cannot be told, all of them stay, and the
+    /// Replaces the patterns with their tables, and leaves out those that the relay does not read. If that cannot be told, all of them stay, and the
     /// command itself reports what it cannot read.
     pub async fn leave_out_unread_tables(&mut self) {
+        let Ok(expanded) = patterns::expand(&self.config.relay).await else { return };
+        self.config.relay = expanded;
         if let Ok(changes) = coverage::read(&self.config.relay).await {
             self.config.relay = coverage::narrowed(&self.config.relay, changes);
         }

@@ -60,6 +60,8 @@ pub const DATABASE_CHANGED: Code = Code::gap("database-changed");
 pub const NOT_DRAINED: Code = Code::retry("not-drained");
 /// The outbox table was renamed.
 pub const OUTBOX_RENAMED: Code = Code::retry("outbox-renamed");
+/// Other tables match the patterns than at the start.
+pub const TABLES_CHANGED: Code = Code::halt("tables-changed");
 /// Reading the stream back makes no progress.
 pub(crate) const READ_BACK: Code = Code::retry("read-back-stuck");
 /// The stream does not show whether events are stored.
@@ -299,6 +301,12 @@ pub const CODES: &[(Code, &str)] = &[
          nothing after them. The table was renamed or moved to another schema while the relay was running. Either set \
          `outbox.table` to the new name and restart the relay, or rename the table back. In both cases, the relay \
          publishes the waiting rows.",
+    ),
+    (
+        TABLES_CHANGED,
+        "A table that matches a pattern in `outbox.table` was created, renamed or dropped while a command was reading \
+         the outbox. No event is lost. A running relay continues by itself with the tables that match now. Repeat any \
+         other command.",
     ),
     (
         READ_BACK,

@@ -88,6 +88,8 @@ pub const REPLAY_TABLE: Code = Code::halt("replay-table");
 pub(crate) const UNCONFIRMED: Code = Code::retry("close-unconfirmed");
 /// The table does not exist.
 pub const TABLE_MISSING: Code = Code::halt("table-missing");
+/// More tables match the patterns than a relay reads.
+pub const TABLE_LIMIT: Code = Code::halt("table-limit");
 /// The functions that write logical messages use another prefix.
 pub(crate) const MESSAGE_PREFIX: Code = Code::halt("message-prefix");
 /// The text of a row is longer than the server can send.
@@ -419,6 +421,12 @@ pub const CODES: &[(Code, &str)] = &[
         "An outbox table does not exist in this database. Either its name is wrong, or it has not been created. If \
          the name is wrong, correct `outbox.table`. If `outbox.preset` is \"waljet\", create the table with `waljet \
          init`. A table with another layout must be created by the program that writes to it.",
+    ),
+    (
+        TABLE_LIMIT,
+        "More than 1,000 tables match the patterns in `outbox.table` and `[[outbox.tables]]`. A running relay keeps \
+         publishing the tables that it has, and the events of the others wait. Divide the tables among several relays, \
+         each with its own pattern, slot and stream.",
     ),
     (
         ROW_TOO_LONG,

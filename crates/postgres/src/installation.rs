@@ -20,6 +20,7 @@ mod first_start;
 mod leader;
 mod location;
 mod mark;
+pub mod patterns;
 mod processes;
 mod relay_states;
 mod relays;

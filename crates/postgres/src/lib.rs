@@ -43,7 +43,10 @@ pub use connect::shared_connection::SharedControlConnection;
 pub use connect::steps::Steps;
 pub use connect::url_list::split_urls;
 pub use error::CODES;
-pub use options::{Messages, Pending, PolledTable, SourceOptions, SourceTable, TableChanges, TableName, Unread};
+pub use options::{
+    Messages, Moment, Patterns, Pending, PolledTable, SourceOptions, SourceTable, TableChanges, TableName,
+    TablePattern, Unread,
+};
 pub use outbox::candidates::{event_tables, outbox_tables};
 pub use outbox::clean_up_lock::CleanUpLock;
 pub use outbox::limits::{AgeColumns, survey_tables};
@@ -79,7 +82,7 @@ pub use setup::install::{
 pub use setup::message_limit::note_message_limit;
 pub use setup::polling::{give_up_deleting, polling_faults};
 pub use setup::provision::{ProvisionOptions, ProvisionTable, init, plan};
-pub use setup::publication::{are_same_tables, columns};
+pub use setup::publication::{are_same_tables, columns, unchanged_tables};
 pub use setup::slot::{Failover, SlotLifetime, SlotState};
 pub use setup::timers::{has_insert_policy, init_timers};
 pub use setup::{existing_slot, presence, provision, publication, risks, slot, standby, subscribers};

@@ -1,10 +1,12 @@
 //! The options of the relay's source: which outbox tables it reads, through a slot or by polling, and its timeouts.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
 use waljet_pipeline::{Columns, OutboxTable};
@@ -37,6 +39,8 @@ pub struct SourceOptions {
     pub publication: String,
     /// The outbox tables that are read. Empty if all events are logical messages.
     pub tables: Vec<SourceTable>,
+    /// The patterns, once `tables` has the matching tables in their place.
+    pub patterns: Patterns,
     /// How the configured tables differ from those that the checkpoint covers.
     pub changes: TableChanges,
     /// Whether to receive logical messages of `pg_logical_emit_message`, too.
@@ -65,6 +69,51 @@ pub struct SourceOptions {
     pub polled: Option<Vec<PolledTable>>,
 }
 
+/// The patterns among the configured tables, and what a search has found for them.
+#[derive(Clone, Debug, Default)]
+pub struct Patterns {
+    /// The patterns, in the order of the configuration.
+    pub all: Vec<TablePattern>,
+    /// The matching tables, including those that the relay leaves out.
+    pub matched: HashMap<TableName, Oid>,
+    /// When the search began.
+    pub searched: Moment,
+}
+
+impl Patterns {
+    /// Returns whether there is no pattern.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Returns the pattern through which a table is configured.
+    #[must_use]
+    pub fn of(&self, table: &TableName) -> Option<&TablePattern> {
+        self.matched.get(table)?;
+        self.all.iter().find(|pattern| pattern.table.name.matches(table))
+    }
+}
+
+/// A moment in the life of the database, with which the rows of a table can be compared.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct Moment {
+    pub(crate) at: String,
+    /// No transaction that ends later has a lower id.
+    pub(crate) xid: u64,
+}
+
+/// The settings that all tables of a pattern share.
+#[derive(Clone, Debug)]
+pub struct TablePattern {
+    /// The pattern, in the place of a table's name.
+    pub table: SourceTable,
+    /// The column mapping.
+    pub columns: Columns,
+    /// The optional columns that come only from the preset.
+    pub assumed: Vec<String>,
+}
+
 /// The configured tables that were added or dropped since the relay began.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableChanges {
@@ -85,6 +134,10 @@ pub enum Unread {
     Unpublished,
     /// It is new, and lacks the triggers for polling.
     Unprepared,
+    /// It is new, and matches a pattern, but lacks a configured column.
+    Unfit,
+    /// It is new, and the patterns match too many other tables.
+    TooMany,
     /// It is new, and the role may not read it.
     Unreadable,
     /// It is new, and has rows that an operator has to decide on.
@@ -96,7 +149,7 @@ pub enum Unread {
 /// Why the rows of a table that is not covered yet may be published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pending {
-    /// It had no rows when it was added.
+    /// It had no rows when it was added, or it matches a pattern and has only new rows.
     Empty,
     /// An operator has decided on its rows.
     Added,
@@ -210,6 +263,7 @@ impl SourceOptions {
             slot: slot.into(),
             publication: publication.into(),
             tables,
+            patterns: Patterns::default(),
             changes: TableChanges::default(),
             messages: Messages::Off,
             streaming: true,
@@ -242,6 +296,12 @@ impl SourceOptions {
         format!("ARRAY(SELECT oid FROM {} listed WHERE oid IS NOT NULL)", self.listed())
     }
 
+    /// Returns the tables that are configured by name, including those that the relay leaves out.
+    pub(crate) fn named_tables(&self) -> impl Iterator<Item = &TableName> {
+        let all = self.tables.iter().map(|table| &table.name).chain(self.changes.unread.iter().map(|(name, _)| name));
+        all.filter(|name| !self.patterns.matched.contains_key(name))
+    }
+
     pub(crate) fn polled_tables(&self) -> &[PolledTable] {
         self.polled.as_deref().unwrap_or_default()
     }
@@ -266,6 +326,18 @@ impl TableName {
     #[must_use]
     pub fn new(schema: impl Into<String>, name: impl Into<String>) -> Self {
         Self { schema: schema.into(), name: name.into() }
+    }
+
+    /// Returns whether the schema or the name has a `*`, which stands for any characters.
+    #[must_use]
+    pub fn is_pattern(&self) -> bool {
+        self.schema.contains('*') || self.name.contains('*')
+    }
+
+    /// Returns whether a table matches this pattern.
+    #[must_use]
+    pub fn matches(&self, table: &Self) -> bool {
+        matches_pattern(&self.schema, &table.schema) && matches_pattern(&self.name, &table.name)
     }
 
     /// Returns the name for use in SQL.

@@ -10,6 +10,7 @@ pub(crate) mod held_back;
 mod init_lock;
 pub(crate) mod install;
 mod managed;
+pub(crate) mod matching_tables;
 pub(crate) mod message_limit;
 mod part;
 pub(crate) mod polling;

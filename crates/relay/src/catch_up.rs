@@ -73,8 +73,11 @@ pub fn prepare<'a>(
             return Err(halt(CATCH_UP, what).hint(hint).asking_for(AcceptGap));
         }
         if config.outbox.tables.is_empty() {
-            let what =
-                "logical messages exist only in the WAL: those that a lost slot had not sent cannot be recovered";
+            let what = if config.outbox.has_patterns() {
+                "no table can be read, so the events that a lost slot had not sent cannot be recovered"
+            } else {
+                "logical messages exist only in the WAL: those that a lost slot had not sent cannot be recovered"
+            };
             return Err(halt(CATCH_UP, what)
                 .hint(hint!("to continue without them: {}", AcceptGap))
                 .asking_for(AcceptGap));

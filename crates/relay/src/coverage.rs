@@ -1,7 +1,8 @@
 //! Decides which of the configured outbox tables a relay or a command reads, so that a table that was dropped, or that
 //! waits for its setup, holds up no other. `waljet_postgres::installation::coverage` has the rules.
 //!
-//! All other code gets options that are [narrowed] to these tables.
+//! All other code gets options that are [narrowed] to these tables. Except for [`narrow`], the functions expect options
+//! whose patterns are [expanded](crate::patterns).
 
 use std::collections::HashSet;
 
@@ -9,11 +10,12 @@ use waljet_fault::Fault;
 use waljet_postgres::installation::coverage::{Coverage, explain};
 use waljet_postgres::{TableChanges, TableName, Unread};
 
-use crate::{Call, CheckpointStore, RelayOptions};
+use crate::{Call, CheckpointStore, RelayOptions, patterns};
 
 /// Returns whether tables can come and go. A relay with only one table has nothing to continue with.
 pub fn applies(config: &RelayOptions) -> bool {
-    config.checkpoint.store == CheckpointStore::Postgres && config.outbox.configured().count() > 1
+    config.checkpoint.store == CheckpointStore::Postgres
+        && (config.outbox.configured().count() > 1 || config.outbox.has_patterns())
 }
 
 /// Finds the tables that were added or dropped, and changes nothing.
@@ -34,20 +36,25 @@ pub fn update(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
 
 /// Returns the options with only the tables that can be read now.
 pub fn narrow(config: &RelayOptions) -> Call<'_, Result<RelayOptions, Fault>> {
-    Box::pin(async move { Ok(narrowed(config, read(config).await?)) })
+    Box::pin(async move {
+        let config = Box::new(patterns::expand(config).await?);
+        Ok(narrowed(&config, read(&config).await?))
+    })
 }
 
-/// Returns the options without the unread tables. If no table would be left, all stay, and the source reports them.
+/// Returns the options without the unread tables. If no table would be left and there is no pattern, all stay, and the
+/// source reports them.
 pub fn narrowed(config: &RelayOptions, changes: TableChanges) -> RelayOptions {
     let (mut config, TableChanges { unread, pending, dropped }) = (config.clone(), changes);
     config.source.changes.pending = pending;
-    if unread.len() == config.source.tables.len() {
+    if has_nothing_to_read(&config, &unread) {
         return config;
     }
     let names: HashSet<&TableName> = unread.iter().map(|(name, _)| name).collect();
     let is_unread: Vec<bool> = config.source.tables.iter().map(|table| names.contains(&table.name)).collect();
+    let is_first_named = config.outbox.tables.first().is_some_and(|first| !config.outbox.is_matched(first));
     let removed = remove(&mut config.outbox.tables, &is_unread);
-    if is_unread[0] && !config.outbox.is_first_unread {
+    if is_first_named && is_unread[0] && !config.outbox.is_first_unread {
         config.outbox.is_first_unread = true;
         config.outbox.unread.splice(0..0, removed);
     } else {
@@ -61,6 +68,11 @@ pub fn narrowed(config: &RelayOptions, changes: TableChanges) -> RelayOptions {
     config.source.changes.unread.extend(unread);
     config.source.changes.dropped.extend(dropped);
     config
+}
+
+/// Returns whether all tables are unread, and no further one can appear.
+pub fn has_nothing_to_read(config: &RelayOptions, unread: &[(TableName, Unread)]) -> bool {
+    unread.len() == config.source.tables.len() && !config.outbox.has_patterns()
 }
 
 /// Returns the options without the tables that are unread for one of these reasons.

@@ -33,6 +33,7 @@ mod metrics;
 pub mod new_slot;
 pub mod observe;
 mod options;
+pub mod patterns;
 pub mod preflight;
 pub mod process_state;
 pub mod readers;

@@ -24,6 +24,9 @@ use waljet_postgres::{ConnectOptions, SourceOptions, TableName};
 
 use crate::Call;
 
+/// Up to this number, messages name each table that matches a pattern.
+const MAX_LISTED_TABLES: usize = 5;
+
 /// Everything that a relay needs to know.
 #[derive(Clone, Debug)]
 pub struct RelayOptions {
@@ -148,7 +151,11 @@ impl RelayOptions {
         if is_unread || default.is_none() && self.outbox.is_first_unread {
             return None;
         }
-        let outbox = default.or_else(|| self.tables().next());
+        // A tenant's table must not get the timers of all tenants.
+        let outbox = default.or_else(|| self.tables().find(|(table, _)| !self.outbox.is_matched(table)));
+        if outbox.is_none() && self.outbox.message_prefix.is_none() {
+            return None;
+        }
         (self.timer_mode != TimerMode::Off).then(|| TimerOptions {
             connect: self.source.connect.clone(),
             outbox: outbox.map(|(table, name)| (name.clone(), table.columns.clone())),
@@ -156,9 +163,13 @@ impl RelayOptions {
         })
     }
 
-    /// Returns the names of the outbox tables, for people.
+    /// Returns the names of the outbox tables, for people. Patterns stand for their tables, unless there are only a few.
     pub fn table_names(&self) -> String {
-        self.tables().map(|(_, name)| name.to_string()).collect::<Vec<_>>().join(", ")
+        let lists_all = (1..=MAX_LISTED_TABLES).contains(&self.outbox.tables.len());
+        let tables =
+            self.outbox.tables.iter().filter(|table| lists_all || !self.outbox.matched.contains(&table.to_string()));
+        let patterns = self.outbox.patterns.iter().filter(|_| !lists_all);
+        tables.chain(patterns).map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
 }
 

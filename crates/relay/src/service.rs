@@ -6,6 +6,7 @@ mod notify;
 mod publishing;
 mod refilling;
 mod repairing;
+mod search;
 mod tables;
 
 use std::convert::Infallible;
@@ -19,7 +20,7 @@ use waljet_fault::{Action, Fault};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown};
 use waljet_pipeline::aligned_interval;
 use waljet_pipeline::diagnosis::{Authority, Facts, Flags, Step};
-use waljet_pipeline::error::NOT_DRAINED;
+use waljet_pipeline::error::{NOT_DRAINED, TABLES_CHANGED};
 use waljet_pipeline::restore::{LoopOptions, Refilled, Relay, main_loop};
 use waljet_postgres::SharedControlConnection;
 
@@ -94,6 +95,10 @@ impl<'a> RelayService<'a> {
     pub fn new(config: &'a RelayOptions, on_gap: OnGap) -> Result<Self, Fault> {
         let process = ProcessState::default();
         process.note(format!("waljet {} started", env!("CARGO_PKG_VERSION")));
+        Self::of_process(config, on_gap, process)
+    }
+
+    fn of_process(config: &'a RelayOptions, on_gap: OnGap, process: ProcessState) -> Result<Self, Fault> {
         let handle = RelayHandle(Arc::new(Mutex::new(assemble(config, Gap::Refuse, &process)?.views)));
         Ok(Self {
             config,
@@ -217,6 +222,9 @@ impl Relay for Process<'_> {
             let Err(failure) = Box::pin(service.publish(gap, self.traces, self.shutdown)).await else {
                 return Err(Ok(()));
             };
+            if has_other_tables(&failure) {
+                return Err(Err(failure));
+            }
             match Box::pin(service.wait_for_other_repair(&failure, self.shutdown)).await {
                 Ok(true) if self.shutdown.has_begun() => return Err(Ok(())),
                 Ok(true) => {}
@@ -249,6 +257,7 @@ impl Relay for Process<'_> {
         match Box::pin(self.service.catch_up(self.shutdown, self.reporter)).await {
             Ok(RunOutcome::Stopped) => Err(Err(stopped_during_fault(Step::CatchUp))),
             Ok(RunOutcome::Done) => Ok(Ok(())),
+            Err(failure) if has_other_tables(&failure) => Err(Err(failure)),
             Err(failure) => Ok(Err(failure.faults)),
         }
     }
@@ -272,6 +281,11 @@ impl Relay for Process<'_> {
         let (service, views) = (self.service, self.service.handle.views());
         self.until_shutdown(step, with_heartbeat(&views, service.stand_by(&views, Some(fault)))).await
     }
+}
+
+/// Returns whether the main loop has to start again, with the tables that match the patterns now.
+fn has_other_tables(failure: &Failure) -> bool {
+    failure.faults.iter().any(|fault| fault.code == TABLES_CHANGED)
 }
 
 fn stopped_during_fault(step: Step) -> Failure {

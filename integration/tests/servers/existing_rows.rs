@@ -54,7 +54,8 @@ async fn the_rows_of_a_marked_table_are_published_by_one_of_several_inits() -> R
 async fn any_other_rows_need_an_answer() -> Result<()> {
     let older = "UPDATE outbox SET created_at = now() - interval '1 day' WHERE seq = 1";
     let chosen = ["init", "--backfill", "--where", "seq > 1"];
-    let cases: [(bool, bool, &str, &[&str], &[u64]); 5] = [
+    type Case<'a> = (bool, bool, &'a str, &'a [&'a str], &'a [u64]);
+    let cases: [Case<'_>; 5] = [
         (false, false, "", &SKIP, &[]),
         (true, false, "", &SKIP, &[]),
         (false, true, older, &["init", "--backfill"], &[1, 2, 3]),

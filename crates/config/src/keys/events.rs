@@ -146,7 +146,8 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::OptionalTable,
         "public.outbox",
         "The outbox table as `schema.name`, case-sensitive as in PostgreSQL's catalog. Double-quote a part that \
-         contains a dot. Set this to \"\" if all events are logical messages.",
+         contains a dot. `*` stands for any characters, as in `tenant_*.outbox`: the relay then reads all matching \
+         tables, including later ones. Set this to \"\" if all events are logical messages.",
     ),
     key(
         "outbox.preset",
@@ -267,7 +268,7 @@ pub(super) const KEYS: &[Key] = &[
     unset(
         "outbox.tables.*.table",
         ValueKind::Table,
-        "An additional outbox table. Events from all tables are published in a single order.",
+        "An additional outbox table, or a pattern as in `outbox.table`. Events from all tables are published in a single order.",
     ),
     key("outbox.tables.*.preset", ValueKind::Choice(&Columns::PRESETS), "waljet", "As `outbox.preset`."),
     key("outbox.tables.*.payload_format", ValueKind::Choice(&["any", "json"]), "any", "As `outbox.payload_format`."),

@@ -8,7 +8,7 @@ use waljet_fault::{counted, hint};
 use waljet_job::{Failure, Job, halt};
 use waljet_postgres::installation::existing_rows;
 use waljet_postgres::{TableChanges, TableName, Unread};
-use waljet_relay::{RelayOptions, coverage, takeover};
+use waljet_relay::{RelayOptions, coverage, patterns, takeover};
 
 use super::{InitRequest, InitStep, StepReporter, condition};
 
@@ -27,10 +27,12 @@ pub struct AddedRows {
 }
 
 impl AddedRows {
-    /// Takes the dropped tables out of `relay`, so that they are not created again. If tables were added, takes the
-    /// answer out of `request`, which then describes the rest of the setup.
+    /// Replaces the patterns in `relay` with their tables. Takes out the dropped tables, so that they are not created
+    /// again, and those that no setup can help. If tables were added, takes the answer out of `request`, which then
+    /// describes the rest of the setup.
     pub fn take<'a>(relay: &'a mut RelayOptions, request: &'a mut InitRequest) -> Job<'a, Option<Self>> {
         Box::pin(async move {
+            *relay = patterns::expand(relay).await?;
             // The setup reports a database that it cannot use, and grants what the relay lacks.
             let (true, Ok(changes)) = (coverage::applies(relay), coverage::read(relay).await) else { return Ok(None) };
             let mut added = Self { has_answer: false, published: None, is_command: request.is_command };
@@ -41,7 +43,7 @@ impl AddedRows {
                 }
                 (request.backfill, request.skip_existing) = (false, false);
             }
-            *relay = coverage::without(relay, &changes, &[Unread::Dropped]);
+            *relay = coverage::without(relay, &changes, &[Unread::Dropped, Unread::Unfit, Unread::TooMany]);
             Ok(Some(added))
         })
     }
@@ -49,6 +51,10 @@ impl AddedRows {
     /// Records the answer once the tables are set up. Fails if a table still waits for one.
     pub fn record<'a>(self, relay: &'a RelayOptions, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
         Box::pin(async move {
+            let left_out = coverage::faults(relay, &relay.source.changes).filter(|(why, _)| *why != Unread::Dropped);
+            for (_, fault) in left_out {
+                reporter.warn(&hint!("{}: {}", fault.summary(), fault.advice.unwrap_or_default()));
+            }
             let changes = coverage::update(relay).await?;
             // An earlier answer can be replaced as long as the relay does not read the table.
             let takes_answer = |unread: Unread| matches!(unread, Unread::Undecided | Unread::Scheduled);

@@ -22,7 +22,10 @@ use crate::problem::{Condition, Problem, SystemPart};
 
 /// Returns whether the only outbox is the table that `waljet init` and `waljet schema` create.
 pub fn has_own_outbox(relay: &RelayOptions) -> bool {
-    relay.tables().all(|(table, name)| *name == TimerOptions::default_outbox() && table.columns == Columns::waljet())
+    !relay.outbox.has_patterns()
+        && relay
+            .tables()
+            .all(|(table, name)| *name == TimerOptions::default_outbox() && table.columns == Columns::waljet())
 }
 
 /// Removes the slot and the publication left over after a database reset. Does so only with the built-in NATS server:

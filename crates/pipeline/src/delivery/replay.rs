@@ -82,7 +82,10 @@ fn belongs_to_aggregate(message: &OutboundMessage, aggregate: &str) -> bool {
     let Some(own_id) = message.headers.get(headers::AGGREGATE_ID) else { return false };
     let whole_type = message.headers.get(headers::WHOLE_TYPE);
     let has_type = |kind: &str| {
-        message.key == OrderingKey::of(kind, own_id) || whole_type.is_some_and(|whole| pasted::mentions(whole, kind))
+        // The key of a table that matches a pattern also depends on the table.
+        message.key == OrderingKey::of(kind, own_id)
+            || message.row.columns().aggregate_type == Some(kind.as_bytes())
+            || whole_type.is_some_and(|whole| pasted::mentions(whole, kind))
     };
     pasted::interpretations(aggregate).any(|(kind, id)| pasted::is_id(id, own_id) && kind.is_none_or(has_type))
 }

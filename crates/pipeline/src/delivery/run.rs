@@ -191,7 +191,7 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
             (Ok(false), Some(gap)) if !source_task.waits_for_fix => Err(not_drained().cause(gap)),
             (Ok(_), Some(gap)) => {
                 // The events before a change of the publication are stored, so their position is still valid.
-                if gap.code == error::PUBLICATION_CHANGED {
+                if [error::PUBLICATION_CHANGED, error::TABLES_CHANGED].contains(&gap.code) {
                     Box::pin(checkpoint_writer.save_final()).await;
                 }
                 Err(gap)

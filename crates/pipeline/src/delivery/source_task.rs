@@ -22,7 +22,7 @@ use crate::delivery::replay_window::ReplayWindowTracker;
 use crate::delivery::sink_state::SourceItem;
 use crate::delivery::transaction::{Assembler, AssemblerStep};
 use crate::delivery::window::WindowBudget;
-use crate::error::{DEAD_LETTERS_TAKEN, PUBLICATION_CHANGED, SLOT_ACTIVE};
+use crate::error::{DEAD_LETTERS_TAKEN, PUBLICATION_CHANGED, SLOT_ACTIVE, TABLES_CHANGED};
 use crate::metrics::DROPPED;
 use crate::pause::Requests;
 use crate::retry::Backoff;
@@ -134,7 +134,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             self.checkpoint_writer.set_history_verified(false);
             let fault = self.handle_connection_loss(fault);
             if fault.action == Action::Gap {
-                if fault.code != PUBLICATION_CHANGED {
+                if ![PUBLICATION_CHANGED, TABLES_CHANGED].contains(&fault.code) {
                     self.checkpoint_writer.record_gap(&fault).await;
                 }
                 // Events that were received before the gap are still stored: the missing ones must follow them, and no
@@ -385,6 +385,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         }
         let (error, code, hint) = (fault.summary(), fault.code, fault.printed_hint().map(display));
         match (fault.action, self.backoff.attempts()) {
+            _ if code == TABLES_CHANGED => debug!(%code, error, "source stopped"),
             // The relay recovers from some gaps by itself. For the others, the caller prints the hint.
             (Action::Gap, _) => warn!(%code, error, "source stopped at a gap: events may be missing from the stream"),
             // The caller logs it when it ends the process.

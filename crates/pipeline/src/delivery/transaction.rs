@@ -219,9 +219,9 @@ impl Assembler {
     }
 
     fn handle_layout(&mut self, layout: &TableLayout) {
-        let mut origins = self.composer.origins.iter().enumerate();
-        let found = origins.find(|(_, origin)| layout.outbox.as_ref() == Some(&origin.name));
-        let known = found.map(|(index, origin)| OutboxRelation {
+        let Composer { origins, index, .. } = &mut self.composer;
+        let found = layout.outbox.as_ref().and_then(|name| index.named(name, origins));
+        let known = found.map(|index| (index, &origins[index])).map(|(index, origin)| OutboxRelation {
             origin: index,
             mapping: Mapping::new(origin, layout),
             id_column: layout.columns.iter().position(|column| column.name == origin.columns.id),
@@ -339,10 +339,7 @@ impl Assembler {
             return Ok(if is_event { AssemblerStep::Ignored(Operation::Message) } else { AssemblerStep::Nothing });
         }
         let (position, commit_time) = self.next_ordinal("a transactional message")?;
-        if !is_event {
-            return Ok(AssemblerStep::Nothing);
-        }
-        let index = self.composer.origins.len() - 1;
+        let Some(index) = self.composer.index.messages.filter(|_| is_event) else { return Ok(AssemblerStep::Nothing) };
         if let Some(open) = &mut self.open {
             // The server sends messages whatever the publication contains, so they count only if there are no tables.
             open.has_events |= index == 0;

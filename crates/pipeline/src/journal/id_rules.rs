@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{EventIds, OutboxOptions};
+use crate::{EventIds, OutboxOptions, OutboxTable};
 
 /// For each configured table, how its event ids were derived. `None` if the table was not configured at that time.
 pub type TableIds = Vec<Option<EventIds>>;
@@ -26,10 +26,9 @@ impl IdRule {
     /// Creates a rule from the current settings.
     #[must_use]
     pub fn of(outbox: &OutboxOptions) -> Self {
-        Self {
-            from: 0,
-            tables: outbox.configured().map(|table| (table.to_string(), outbox.event_ids(table))).collect(),
-        }
+        // The ids of a pattern's tables follow from their names. Listing these would add a rule for each new table.
+        let named = outbox.configured().filter(|table| !outbox.is_matched(table));
+        Self { from: 0, tables: named.map(|table| (table.to_string(), outbox.event_ids(table))).collect() }
     }
 
     /// Maps the rule to the tables that are configured now.
@@ -38,8 +37,11 @@ impl IdRule {
         let names: Vec<String> = outbox.configured().map(ToString::to_string).collect();
         // If one table has appeared and another has disappeared, assume a rename.
         let mut removed_tables = self.tables.iter().filter(|(name, _)| !names.contains(name)).map(|(_, ids)| ids);
-        let read = names.iter().take(outbox.tables.len());
-        read.map(|name| self.tables.get(name).or_else(|| removed_tables.next()).cloned()).collect()
+        let ids = |(table, name): (&OutboxTable, &String)| match self.tables.get(name) {
+            None if outbox.is_matched(table) => Some(outbox.event_ids(table)),
+            recorded => recorded.or_else(|| removed_tables.next()).cloned(),
+        };
+        outbox.tables.iter().zip(&names).map(ids).collect()
     }
 
     /// Returns `rules` with this rule in effect from a sequence on; `None` if it already is.

@@ -12,7 +12,7 @@ use waljet_event::{OrderingKey, Position, Subject, Timestamp};
 
 use crate::message::cloud_event::Attributes;
 use crate::message::header_lines::{Stamp, Values, line};
-use crate::message::outbox::{Context, EventOrigin, TemplateInput, TemplateValues};
+use crate::message::outbox::{Context, EventOrigin, OriginIndex, TemplateInput, TemplateValues};
 use crate::message::placeholder::ValueSource;
 use crate::message::row_headers::RowHeader;
 use crate::message::{cloud_event, json, omitted, row_headers};
@@ -43,6 +43,7 @@ pub struct MessageOptions {
 pub(crate) struct Composer {
     /// The origins of events: the outbox tables, and the logical messages.
     pub(crate) origins: Vec<EventOrigin>,
+    pub(crate) index: OriginIndex,
     route: Route,
     headers: HeaderOptions,
     /// Whether all texts that the configuration puts into headers are [simple](is_plain).
@@ -111,7 +112,8 @@ impl Composer {
         if templates.flat_map(ColumnTemplate::sources).any(ValueSource::names_table) || route.names_table() {
             origins.iter_mut().for_each(EventOrigin::name_in_context);
         }
-        Self { origins, route, headers, simple, stamp: Stamp::default(), text, buffer }
+        let index = OriginIndex::new(&origins, outbox);
+        Self { origins, index, route, headers, simple, stamp: Stamp::default(), text, buffer }
     }
 
     /// Creates the message of a dead letter that an operator retries, even if a rule drops its event; `subject`
@@ -157,9 +159,9 @@ impl Composer {
         time: Timestamp,
         subject_by: SubjectBy<'_>,
     ) -> Result<ComposeOutcome, EventError> {
-        let Self { origins, route, headers: options, simple, stamp, text, buffer } = self;
+        let Self { origins, index, route, headers: options, simple, stamp, text, buffer } = self;
         let mut body = None;
-        let (origin, mut event, texts_are_simple) = read_event(origins, row)?;
+        let (origin, mut event, texts_are_simple) = read_event(origins, index, row)?;
         let mut simple = *simple && texts_are_simple;
         let input = || {
             let (fields, values) = (row.columns(), row.template_values.as_deref());
@@ -252,7 +254,8 @@ impl Composer {
             }
             lines += 1;
         }
-        let key = OrderingKey::of(event.aggregate_type, event.aggregate_id);
+        let key =
+            OrderingKey::of(event.aggregate_type, event.aggregate_id).within(origin.is_matched.then_some(&origin.name));
         // The id is the value of the first header line.
         let id_start = headers::MSG_ID.len() + ": ".len();
         let id_range = id_start..id_start + event.id.len();
@@ -267,12 +270,18 @@ impl Composer {
 
 /// Reads an event from a row. Returns its origin, the event, and whether all of its texts are [simple](is_plain).
 fn read_event<'a>(
-    origins: &'a [EventOrigin],
+    origins: &'a mut Vec<EventOrigin>,
+    index: &mut OriginIndex,
     row: &'a PackedRow,
 ) -> Result<(&'a EventOrigin, OutboxEvent<'a>, bool), EventError> {
     let raw = row.columns();
     // The usual case: the context is exactly that of an origin, so it has no additional columns to parse.
-    if let Some(origin) = origins.iter().find(|origin| origin.context.as_deref() == raw.context) {
+    let exact = match raw.context {
+        Some(context) => index.with_context(context),
+        None => origins.first().filter(|only| only.context.is_none()).map(|_| 0),
+    };
+    if let Some(place) = exact {
+        let origin = &origins[place];
         let (event, simple) = raw.read_texts(&origin.columns, &origin.ids)?;
         return Ok((origin, event, simple));
     }
@@ -280,9 +289,9 @@ fn read_event<'a>(
         Some(json) => Context::parse(json).ok_or(EventError::Context)?,
         None => Context::default(),
     };
-    let named = |origin: &&EventOrigin| context.table.as_ref() == Some(&origin.name);
     // The table of a dead letter may no longer be configured.
-    let origin = origins.iter().find(named).or(origins.first()).ok_or(EventError::Context)?;
+    let place = context.table.as_ref().and_then(|name| index.named(name, origins));
+    let origin = origins.get(place.unwrap_or(0)).ok_or(EventError::Context)?;
     let (event, simple) = raw.read_texts(&origin.columns, &origin.ids)?;
     Ok((origin, OutboxEvent { columns: context.columns, ..event }, simple))
 }

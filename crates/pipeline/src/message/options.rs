@@ -1,5 +1,6 @@
 //! The tables and messages that contain events, and the headers that are sent.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::message::column_template::{ColumnTemplate, HeaderTemplate};
@@ -16,6 +17,10 @@ pub struct OutboxOptions {
     pub unread: Vec<OutboxTable>,
     /// Whether the first configured table is the first of `unread`.
     pub is_first_unread: bool,
+    /// The patterns, once `tables` and `unread` have the matching tables in their place.
+    pub patterns: Vec<OutboxTable>,
+    /// The names of those tables.
+    pub matched: BTreeSet<String>,
     /// The prefix of the `pg_logical_emit_message` messages that are events; `None` if there are none.
     pub message_prefix: Option<String>,
     /// Additional members of such messages that are used in subjects or headers, like [`Columns::further`].
@@ -26,21 +31,34 @@ impl OutboxOptions {
     /// Returns how the row ids of one of the tables become event ids.
     #[must_use]
     pub fn event_ids(&self, table: &OutboxTable) -> EventIds {
-        let first = if self.is_first_unread { self.unread.first() } else { self.tables.first() };
+        let first =
+            if self.is_first_unread { self.unread.first() } else { self.tables.iter().find(|one| !one.is_pattern()) };
         // Compare only the names, because `table` may have been adjusted to the columns in the database.
         let is_same = |other: &OutboxTable| other.schema == table.schema && other.name == table.name;
         match table.id_prefix.as_deref() {
             Some("") => EventIds::Plain,
             Some(prefix) => EventIds::All(prefix.to_owned()),
-            None if first.is_none_or(is_same) => EventIds::Plain,
+            None if first.is_none_or(is_same) && !self.is_matched(table) => EventIds::Plain,
             None => EventIds::of_several(&table.to_string()),
         }
+    }
+
+    /// Returns whether a table is configured through a pattern, or is one.
+    #[must_use]
+    pub fn is_matched(&self, table: &OutboxTable) -> bool {
+        table.is_pattern() || self.matched.contains(&table.to_string())
+    }
+
+    /// Returns whether any table is configured through a pattern, even if none matches now.
+    #[must_use]
+    pub fn has_patterns(&self) -> bool {
+        !self.patterns.is_empty() || self.tables.iter().any(OutboxTable::is_pattern)
     }
 
     /// Returns the options with which a row gives a message even if it is due later.
     #[must_use]
     pub fn without_due_times(mut self) -> Self {
-        for table in &mut self.tables {
+        for table in self.tables.iter_mut().chain(&mut self.patterns) {
             table.columns.not_before = None;
         }
         self
@@ -62,7 +80,7 @@ impl OutboxOptions {
             }
         };
         let (columns, json_columns) = (route.columns_of(""), route.json_columns_of(""));
-        for table in &mut self.tables {
+        for table in self.tables.iter_mut().chain(&mut self.patterns) {
             add(&mut table.columns.further, &columns);
             add(&mut table.columns.optional_in_templates, &json_columns);
         }
@@ -86,6 +104,14 @@ pub struct OutboxTable {
     pub id_prefix: Option<String>,
     /// The template for message bodies. Without one, the body is the payload.
     pub body: Option<ColumnTemplate>,
+}
+
+impl OutboxTable {
+    /// Returns whether the schema or the name has a `*`, which stands for any characters.
+    #[must_use]
+    pub fn is_pattern(&self) -> bool {
+        self.schema.contains('*') || self.name.contains('*')
+    }
 }
 
 impl fmt::Display for OutboxTable {

@@ -17,7 +17,7 @@ use waljet_event::{OrderingKey, headers};
 
 pub use self::error::EventError;
 pub(crate) use self::mapping::{Mapping, Writer};
-pub(crate) use self::origin::{Context, EventOrigin};
+pub(crate) use self::origin::{Context, EventOrigin, OriginIndex};
 pub use self::packed::PackedRow;
 pub(crate) use self::template_values::{TemplateInput, TemplateValues};
 use crate::message::row_headers::{self, RowHeader};
@@ -138,7 +138,13 @@ impl<T: AsRef<[u8]>> RawEvent<T> {
         };
         let has_no_type = self.aggregate_type.as_ref().is_some_and(|value| value.as_ref().is_empty());
         let aggregate_type = if has_no_type { String::new() } else { text(&self.aggregate_type)? };
-        Some(OrderingKey::of(&aggregate_type, &text(&self.aggregate_id)?))
+        Some(OrderingKey::of(&aggregate_type, &text(&self.aggregate_id)?).within(self.key_scope().as_deref()))
+    }
+
+    /// Returns the table if it is a part of the ordering key, because it matches a pattern.
+    #[must_use]
+    pub fn key_scope(&self) -> Option<String> {
+        Context::parse(self.context.as_ref()?.as_ref()).filter(|context| context.is_matched)?.table
     }
 
     /// Returns the digest of the event id, if the row has one.

@@ -16,6 +16,7 @@ mod token;
 use std::fmt;
 
 pub use waljet_event::matches_pattern;
+use waljet_event::patterns_overlap;
 use waljet_event::{Subject, SubjectSpace};
 
 pub use self::bounds::check_subject_filter;
@@ -201,14 +202,18 @@ impl Route {
 
     fn rules_of(&self, table: &str) -> impl Iterator<Item = &Rule> {
         self.rules.iter().filter(move |rule| {
-            rule.events.table.is_empty() || rule.events.table.iter().any(|one| matches_pattern(one, table))
+            // `table` may be a pattern, too.
+            rule.events.table.is_empty() || rule.events.table.iter().any(|one| patterns_overlap(one, table))
         })
     }
 
     /// Returns the template of a table's events that no rule applies to.
     #[must_use]
     pub fn template_of(&self, table: &str) -> &Template {
-        self.tables.iter().find(|(name, _)| name == table).map_or(&self.template, |(_, template)| template)
+        self.tables
+            .iter()
+            .find(|(name, _)| matches_pattern(name, table))
+            .map_or(&self.template, |(_, template)| template)
     }
 
     /// Returns all possible subjects.

@@ -105,6 +105,9 @@ pub trait RecoveryBackend: Rows {
     /// Returns whether two [fingerprints](crate::Identity::publication) of the publication describe the same tables.
     fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool;
 
+    /// Restricts all later queries to the tables whose entries differ between two fingerprints, if there are any.
+    fn leave_out_unchanged_tables(&mut self, _before: &str, _now: &str) {}
+
     /// Reads the state of the server and the slot.
     fn read_server(&mut self) -> impl Future<Output = Result<ServerState, Fault>>;
 

@@ -14,6 +14,9 @@
 //! | is new, and has no rows or a recorded decision | [`Pending`] |
 //! | is new otherwise | [`Unread`] |
 //!
+//! A table that matches a [pattern](super::patterns) differs in three ways. It needs no decision if its rows are new. It
+//! is forgotten when it is dropped. And it takes the place of another only in a database that was restored from a dump.
+//!
 //! A format 15 checkpoint has no records. A listed table that is gone then had the name that is configured at its
 //! position.
 //!
@@ -31,12 +34,15 @@ use waljet_schema::dollar_quoted;
 
 use super::earlier_rows::Recording;
 use super::existing_rows::IS_READABLE;
+use super::patterns::{self, Candidate};
 use crate::connect::control_connection::ControlConnection;
+use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::row::{flag, parsed, text};
-use crate::error::{self, POLL_XID, PRIVILEGE, PUBLICATION_TABLE, TABLE_MISSING, hint_own_tables};
-use crate::options::{Pending, SourceOptions, SourceTable, TableChanges, TableName, Unread};
+use crate::error::{self, COLUMN_MISSING, POLL_XID, PRIVILEGE, PUBLICATION_TABLE, TABLE_MISSING, hint_own_tables};
+use crate::options::{Moment, Pending, SourceOptions, SourceTable, TableChanges, TableName, Unread};
+use crate::outbox::time_zone::ColumnTypes;
 use crate::setup::polling::objects::is_prepared;
-use crate::setup::publication::{Published, tables_of};
+use crate::setup::publication::{NO_TABLES, Published, tables_of};
 use crate::sql::{array_literal, quote_ident, quote_literal};
 
 /// The table of the records, in schema `waljet`.
@@ -49,21 +55,25 @@ const CONTEXT: &str = "compare the outbox tables with those of the checkpoint";
 struct Record {
     name: String,
     oid: u32,
-    /// [`COVERED`], [`WAITING`], or the name of a [`Pending`].
+    /// [`COVERED`], [`WAITING`], [`PATTERN`], or the name of a [`Pending`].
     state: String,
     /// Whether the checkpoint has yet to reach `not_before`.
     is_early: bool,
+    /// The last recorded search for a pattern, or the one before a waiting table was found.
+    search: Option<Moment>,
 }
 
 const COVERED: &str = "covered";
 /// A new table that may not be read yet. Its record only serves to notice that it is dropped, and replaces no other.
 const WAITING: &str = "waiting";
+/// A pattern. Its OID is that of `waljet.covered_table` itself, which changes if the database is restored from a dump.
+const PATTERN: &str = "pattern";
 const PENDING: [(&str, Pending); 3] =
     [("empty", Pending::Empty), ("added", Pending::Added), ("returned", Pending::Returned)];
 
 impl Record {
     fn new(table: &TableName, oid: u32, state: &str) -> Self {
-        Self { name: table.quoted(), oid, state: state.to_owned(), is_early: false }
+        Self { name: table.quoted(), oid, state: state.to_owned(), is_early: false, search: None }
     }
 
     fn pending(&self) -> Option<Pending> {
@@ -74,16 +84,20 @@ impl Record {
 /// What schema `waljet` has about the tables of a relay.
 #[derive(Debug, Deserialize)]
 struct Stored {
-    /// The fingerprint of the publication, or [`POLLED`].
-    publication: String,
+    /// The fingerprint of the publication, or [`POLLED`]. `None` before the relay has a checkpoint that lists tables.
+    publication: Option<String>,
     /// The OIDs of the polled tables.
     polled: Option<Vec<u32>>,
     records: Vec<Record>,
+    #[serde(skip)]
+    patterns: Vec<Record>,
+    /// The OID of `waljet.covered_table`.
+    own_oid: u32,
     has_mark: bool,
 }
 
 impl Stored {
-    /// Returns `None` before the relay has a checkpoint that lists tables.
+    /// Returns `None` if the tables do not exist.
     async fn read(control: &ControlConnection, slot: &str) -> Result<Option<Self>, Fault> {
         let sql = format!(
             "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = {0} AND attname = 'tables') AS may_poll \
@@ -95,26 +109,43 @@ impl Stored {
         let sql = format!(
             "SELECT json_build_object('publication', publication, 'polled', array_remove({}::oid[], NULL)::bigint[], 'records', ARRAY( \
                SELECT json_build_object('name', outbox_name, 'oid', outbox::bigint, 'state', state, \
-                 'is_early', (not_before > confirmed_lsn) IS TRUE) FROM waljet.{TABLE} WHERE slot = c.slot), \
+                 'is_early', (not_before > confirmed_lsn) IS TRUE, 'search', CASE WHEN searched_at IS NOT NULL THEN \
+                   json_build_object('at', searched_at, 'xid', searched_xid::text::numeric) END) \
+               FROM waljet.{TABLE} WHERE slot = own.slot), 'own_oid', 'waljet.{TABLE}'::regclass::oid::bigint, \
              'has_mark', EXISTS (SELECT FROM pg_proc WHERE proname = {}::name \
                AND pronamespace = to_regnamespace('waljet'))) \
-             FROM waljet.checkpoint c WHERE slot = {} AND publication IS NOT NULL",
+             FROM (SELECT {}::text AS slot) own LEFT JOIN waljet.checkpoint USING (slot)",
             if flag(&schema, "may_poll") { "tables" } else { "NULL" },
             quote_literal(&mark_name(slot)),
             quote_literal(slot)
         );
         let Some(json) = as_owner(control, &sql).await? else { return Ok(None) };
-        let stored: Self = serde_json::from_str(&json).map_err(error::protocol)?;
-        Ok((!stored.listed().is_empty()).then_some(stored))
+        let mut stored: Self = serde_json::from_str(&json).map_err(error::protocol)?;
+        stored.patterns = stored.records.extract_if(.., |record| record.state == PATTERN).collect();
+        Ok(Some(stored))
     }
 
     /// Returns the OIDs of the covered tables, in the order of the last configuration.
     fn listed(&self) -> Vec<u32> {
-        if self.publication == POLLED {
+        if self.publication.as_deref() == Some(POLLED) {
             // A zero separates the tables from those that they have replaced.
             return self.polled.iter().flatten().copied().filter(|oid| *oid != 0).collect();
         }
-        tables_of(&self.publication).iter().map(|oid| oid.0).collect()
+        tables_of(self.publication.as_deref().unwrap_or_default()).iter().map(|oid| oid.0).collect()
+    }
+
+    fn is_restored(&self) -> bool {
+        self.patterns.iter().any(|pattern| pattern.oid != self.own_oid)
+    }
+
+    fn pattern(&self, name: &TableName) -> Option<&Record> {
+        self.patterns.iter().find(|pattern| pattern.name == name.quoted())
+    }
+
+    /// Returns the last search that did not find a table. `None` if the table matched when its pattern was configured.
+    fn search_before(&self, pattern: &TableName, oid: u32) -> Option<&Moment> {
+        let waiting = self.records.iter().find(|record| record.oid == oid && record.state == WAITING);
+        waiting.or_else(|| self.pattern(pattern))?.search.as_ref()
     }
 }
 
@@ -148,12 +179,25 @@ impl Coverage {
     /// The role may not read the records, or any fault of the connection.
     pub async fn read(source: &SourceOptions) -> Result<Self, Fault> {
         let control = source.connect.acquire().await?;
-        let coverage = match Stored::read(&control, &source.slot).await? {
-            Some(stored) => Box::pin(Self::compare(&control, source, &stored)).await?,
-            None => Self::default(),
-        };
+        let mut coverage = Self::default();
+        if let Some(stored) = Stored::read(&control, &source.slot).await? {
+            // Patterns may have matched no table so far.
+            if !stored.listed().is_empty() || stored.publication.is_some() && !source.patterns.is_empty() {
+                coverage = Box::pin(Self::compare(&control, source, &stored)).await?;
+            }
+            coverage.compare_patterns(source, &stored);
+        }
         control.keep_open();
         Ok(coverage)
+    }
+
+    fn compare_patterns(&mut self, source: &SourceOptions, stored: &Stored) {
+        let patterns = || source.patterns.all.iter().map(|pattern| &pattern.table.name);
+        let search = Some(&source.patterns.searched);
+        let record = |name| Record { search: search.cloned(), ..Record::new(name, stored.own_oid, PATTERN) };
+        self.outdated.extend(patterns().filter(|name| stored.pattern(name).is_none()).map(record));
+        let removed = stored.patterns.iter().filter(|record| patterns().all(|name| name.quoted() != record.name));
+        self.obsolete.extend(removed.map(|record| record.name.clone()));
     }
 
     async fn compare(control: &ControlConnection, source: &SourceOptions, stored: &Stored) -> Result<Self, Fault> {
@@ -162,17 +206,24 @@ impl Coverage {
         let mut others: Vec<u32> = stored.records.iter().map(|record| record.oid).chain(listed.clone()).collect();
         others.retain(|oid| !configured.contains(oid));
         let gone = gone(control, &others).await?;
-        let mut by_name: HashMap<&str, &Record> = stored.records.iter().map(|record| (&*record.name, record)).collect();
         let (mut coverage, mut new) = (Self::default(), Vec::new());
+        let forgets = !source.patterns.is_empty() && !stored.is_restored();
+        let named: HashSet<String> = source.named_tables().map(TableName::quoted).collect();
+        let is_forgotten = |record: &&Record| forgets && gone.contains(&record.oid) && !named.contains(&record.name);
+        let (forgotten, records): (Vec<&Record>, Vec<&Record>) = stored.records.iter().partition(is_forgotten);
+        let mut by_name: HashMap<&str, &Record> = records.iter().map(|record| (&*record.name, *record)).collect();
         for (index, (table, found)) in source.tables.iter().zip(found).enumerate() {
             let named = by_name.remove(&*table.name.quoted());
-            let at_position = listed.get(index).filter(|oid| stored.records.is_empty() && gone.contains(*oid));
+            let is_matched = source.patterns.matched.contains_key(&table.name);
+            let at_position =
+                listed.get(index).filter(|oid| !is_matched && stored.records.is_empty() && gone.contains(*oid));
             let record = named.cloned().or_else(|| Some(Record::new(&table.name, *at_position?, COVERED)));
-            let is_listed = |record: &Record| record.state == COVERED && listed.contains(&record.oid);
+            let is_replaced =
+                |record: &Record| !(is_matched && forgets) && record.state == COVERED && listed.contains(&record.oid);
             let dropped = record.as_ref().filter(|record| gone.contains(&record.oid));
             let wanted = match found {
                 Some(Found { oid, .. }) if listed.contains(&oid) => Some(Record::new(&table.name, oid, COVERED)),
-                Some(_) if record.as_ref().is_some_and(is_listed) => record,
+                Some(_) if record.as_ref().is_some_and(is_replaced) => record,
                 _ => {
                     // The slot has passed over the rows of a table that was never covered.
                     let covered = dropped.filter(|record| record.state == COVERED);
@@ -189,7 +240,7 @@ impl Coverage {
             };
             coverage.outdated.extend(wanted.filter(|wanted| Some(wanted) != named));
         }
-        Box::pin(coverage.add_new(control, source, &new, &stored.records)).await?;
+        Box::pin(coverage.add_new(control, source, &new, (stored, &records))).await?;
         // Once there are records, a position no longer identifies a dropped table that the caller has left out.
         if stored.records.is_empty() {
             let left_out = source.changes.dropped.iter().map(|(table, oid)| Record::new(&table.name, oid.0, COVERED));
@@ -197,15 +248,21 @@ impl Coverage {
         }
         // These tables are configured, too.
         source.changes.unread.iter().for_each(|(name, _)| _ = by_name.remove(&*name.quoted()));
-        let needs_mark = !new.is_empty();
+        // Release 0.7.0 cannot be configured with a pattern.
+        let needs_mark = new.iter().any(|(table, _)| named.contains(&table.name.quoted()));
         coverage.mark = (needs_mark != stored.has_mark).then_some(needs_mark);
         let is_obsolete = |record: &&Record| {
             gone.contains(&record.oid) || listed.contains(&record.oid) && configured.contains(&record.oid)
         };
-        coverage.obsolete = by_name.into_values().filter(is_obsolete).map(|record| record.name.clone()).collect();
-        let dropped: Vec<Oid> = coverage.changes.dropped.iter().map(|(_, oid)| *oid).collect();
-        coverage.fingerprints =
-            without_tables(&stored.publication, &dropped).map(|rest| (stored.publication.clone(), rest));
+        let obsolete = by_name.into_values().filter(is_obsolete).chain(forgotten);
+        coverage.obsolete = obsolete.map(|record| record.name.clone()).collect();
+        let is_forgotten = |oid: &&u32| forgets && records.iter().all(|record| record.oid != **oid);
+        let mut dropped: Vec<Oid> = coverage.changes.dropped.iter().map(|(_, oid)| *oid).collect();
+        dropped.extend(gone.iter().filter(is_forgotten).map(|oid| Oid(*oid)));
+        coverage.fingerprints = stored
+            .publication
+            .as_ref()
+            .and_then(|before| Some((before.clone(), without_tables(before, &dropped, !source.patterns.is_empty())?)));
         Ok(coverage)
     }
 
@@ -215,7 +272,7 @@ impl Coverage {
         control: &ControlConnection,
         source: &SourceOptions,
         new: &[(&SourceTable, Found)],
-        records: &[Record],
+        (stored, records): (&Stored, &[&Record]),
     ) -> Result<(), Fault> {
         if new.is_empty() {
             return Ok(());
@@ -223,11 +280,19 @@ impl Coverage {
         let tables = new.iter().map(|(table, _)| (*table).clone()).collect();
         let only_new = SourceOptions::new(source.connect.clone(), &source.slot, &source.publication, tables);
         let published = Published::read(control, &only_new).await?;
-        for ((SourceTable { name, .. }, found), state) in new.iter().zip(&published.all) {
+        let types = ColumnTypes::read_on(control, new.iter().map(|(table, _)| &table.name).collect()).await?;
+        let is_matched = |table: &SourceTable| source.patterns.matched.contains_key(&table.name);
+        let mut matched = source.tables.iter().filter(|table| is_matched(table)).count()
+            - new.iter().filter(|(table, _)| is_matched(table)).count();
+        for (((SourceTable { name, .. }, found), state), types) in new.iter().zip(&published.all).zip(&types) {
+            let candidate = source.patterns.of(name).map(|pattern| Candidate { name, pattern, types });
+            let search = candidate.as_ref().and_then(|one| stored.search_before(&one.pattern.table.name, found.oid));
+            matched += usize::from(candidate.is_some());
             let polled = source.polled_tables().iter().find(|table| table.name == *name);
-            let decision = records.iter().find(|record| record.oid == found.oid && record.pending().is_some());
-            let any_row = format!("SELECT FROM {} LIMIT 1", name.quoted());
+            let decision = records.iter().copied().find(|record| record.oid == found.oid && record.pending().is_some());
             let unread = match (polled, decision) {
+                _ if candidate.is_some() && matched > patterns::MAX_TABLES => Some(Unread::TooMany),
+                _ if candidate.as_ref().is_some_and(|candidate| !candidate.fits()) => Some(Unread::Unfit),
                 (None, _) if state.fault(&source.publication, name).is_some() => Some(Unread::Unpublished),
                 (Some(table), _) if state.table_fault(name).is_some() || !is_prepared(control, table).await? => {
                     Some(Unread::Unprepared)
@@ -235,7 +300,9 @@ impl Coverage {
                 _ if !found.is_readable => Some(Unread::Unreadable),
                 (None, Some(decision)) if decision.is_early => Some(Unread::Scheduled),
                 (_, Some(_)) => None,
-                (_, None) if !control.rows(CONTEXT, &any_row).await?.is_empty() => Some(Unread::Undecided),
+                (_, None) if has_history(control, source, name, candidate.as_ref().zip(search)).await? => {
+                    Some(Unread::Undecided)
+                }
                 (_, None) => {
                     self.outdated.retain(|record| record.name != name.quoted());
                     self.outdated.push(Record::new(name, found.oid, PENDING[0].0));
@@ -244,7 +311,7 @@ impl Coverage {
             };
             let quoted = name.quoted();
             if unread.is_some() && records.iter().all(|record| record.name != quoted) {
-                self.outdated.push(Record::new(name, found.oid, WAITING));
+                self.outdated.push(Record { search: search.cloned(), ..Record::new(name, found.oid, WAITING) });
             }
             let pending = decision.and_then(Record::pending).unwrap_or(Pending::Empty);
             match unread {
@@ -263,20 +330,26 @@ impl Coverage {
     /// The role may not write the records, or any fault of the connection.
     pub async fn store(&self, source: &SourceOptions) -> Result<(), Fault> {
         let (slot, mut statements) = (quote_literal(&source.slot), Vec::new());
-        if !self.outdated.is_empty() {
-            let oids: Vec<String> = self.outdated.iter().map(|record| record.oid.to_string()).collect();
-            statements.push(upsert(&format!(
-                "SELECT {slot}, *, NULL::pg_lsn FROM unnest({}::text[], {}::oid[], {}::text[])",
-                array_literal(self.outdated.iter().map(|record| Some(&*record.name))),
-                array_literal(oids.iter().map(|oid| Some(&**oid))),
-                array_literal(self.outdated.iter().map(|record| Some(&*record.state)))
-            )));
-        }
+        // A new table may get the name of an obsolete record.
         if !self.obsolete.is_empty() {
             let names = array_literal(self.obsolete.iter().map(|name| Some(&**name)));
             statements.push(format!(
                 "DELETE FROM waljet.{TABLE} WHERE slot = {slot} AND outbox_name = ANY ({names}) RETURNING NULL"
             ));
+        }
+        if !self.outdated.is_empty() {
+            let column = |value: fn(&Record) -> Option<String>| {
+                let values: Vec<Option<String>> = self.outdated.iter().map(value).collect();
+                array_literal(values.iter().map(Option::as_deref))
+            };
+            statements.push(upsert(&format!(
+                "SELECT {slot}, NULL::pg_lsn, * FROM unnest({}::text[], {}::oid[], {}::text[], {}::timestamptz[], {}::xid8[])",
+                column(|record| Some(record.name.clone())),
+                column(|record| Some(record.oid.to_string())),
+                column(|record| Some(record.state.clone())),
+                column(|record| Some(record.search.as_ref()?.at.clone())),
+                column(|record| Some(record.search.as_ref()?.xid.to_string()))
+            )));
         }
         if let Some((before, after)) = &self.fingerprints {
             let [before, after] = [before, after].map(|fingerprint| quote_literal(fingerprint));
@@ -297,6 +370,62 @@ impl Coverage {
     }
 }
 
+/// Returns whether a new table has rows that another relay may have published. For a table that matches a pattern,
+/// `since` has the last search that did not find it.
+async fn has_history(
+    control: &ControlConnection,
+    source: &SourceOptions,
+    table: &TableName,
+    since: Option<(&Candidate<'_>, &Moment)>,
+) -> Result<bool, Fault> {
+    let condition = match since {
+        Some((candidate, search)) => candidate.is_older(source, search).await?,
+        None => "true".to_owned(),
+    };
+    let sql = format!("SELECT FROM {} r WHERE {condition} LIMIT 1", table.quoted());
+    Ok(!control.rows(CONTEXT, &sql).await?.is_empty())
+}
+
+/// Records that every table that matched at some moment has its record.
+///
+/// # Errors
+///
+/// The role may not write the records, or any fault of the connection.
+pub async fn note_search(source: &SourceOptions, Moment { at, xid }: &Moment) -> Result<(), Fault> {
+    let names: Vec<String> = source.patterns.all.iter().map(|pattern| pattern.table.name.quoted()).collect();
+    let sql = format!(
+        "UPDATE waljet.{TABLE} SET searched_at = {}, searched_xid = '{xid}', outbox = tableoid \
+         WHERE slot = {} AND outbox_name = ANY ({}) RETURNING NULL",
+        quote_literal(at),
+        quote_literal(&source.slot),
+        array_literal(names.iter().map(|name| Some(&**name)))
+    );
+    let control = source.connect.acquire().await?;
+    as_owner(&control, &sql).await?;
+    control.keep_open();
+    Ok(())
+}
+
+/// Lists the tables of a new slot in a first checkpoint. A table that is created before the relay first starts would
+/// otherwise count as covered, although the slot may lack its rows.
+///
+/// # Errors
+///
+/// The role may not write the checkpoint, or any fault of the connection.
+pub async fn list_first_tables(source: &SourceOptions) -> Result<(), Fault> {
+    let control = source.connect.acquire().await?;
+    let sql = format!(
+        "INSERT INTO waljet.checkpoint (slot, system_id, timeline, confirmed_lsn, publication) \
+         SELECT slot_name, {SYSTEM_ID}, {TIMELINE}, confirmed_flush_lsn, {} FROM pg_replication_slots \
+         WHERE slot_name = {} AND database = current_database() ON CONFLICT DO NOTHING RETURNING NULL",
+        quote_literal(&Published::read(&control, source).await?.fingerprint()),
+        quote_literal(&source.slot)
+    );
+    as_owner(&control, &sql).await?;
+    control.keep_open();
+    Ok(())
+}
+
 /// Lets the relay publish the rows of a new table, apart from those that `recording` excludes. The slot would send
 /// excluded rows that it has not passed yet, so the table is read only after that.
 ///
@@ -306,10 +435,11 @@ impl Coverage {
 pub async fn permit(recording: &Recording, table: &TableName, has_excluded_rows: bool) -> Result<(), Fault> {
     let (slot, oid) = (&recording.slot, table.oid());
     let row = format!(
-        "SELECT {slot}, {}, {oid}, CASE WHEN EXISTS (SELECT FROM waljet.{TABLE} \
-           WHERE slot = {slot} AND outbox = {oid} AND state IN ('{COVERED}', 'returned')) THEN 'returned' ELSE 'added' END, {}",
-        quote_literal(&table.quoted()),
-        if has_excluded_rows { "pg_current_wal_lsn()" } else { "NULL::pg_lsn" }
+        "SELECT {slot}, {}, {}, {oid}, CASE WHEN EXISTS (SELECT FROM waljet.{TABLE} \
+           WHERE slot = {slot} AND outbox = {oid} AND state IN ('{COVERED}', 'returned')) THEN 'returned' ELSE 'added' END, \
+         NULL::timestamptz, NULL::xid8",
+        if has_excluded_rows { "pg_current_wal_lsn()" } else { "NULL::pg_lsn" },
+        quote_literal(&table.quoted())
     );
     as_owner(&recording.control, &upsert(&row)).await.map(drop)
 }
@@ -326,6 +456,12 @@ pub fn explain(source: &SourceOptions, table: &TableName, unread: Unread) -> Fau
             (PUBLICATION_TABLE, format!("publication {:?} does not send its rows", source.publication), command("init"))
         }
         Unread::Unprepared => (POLL_XID, "it is not set up for polling".to_owned(), command("init")),
+        Unread::Unfit => {
+            let columns = source.patterns.of(table).map(|pattern| pattern.table.columns.join(", ")).unwrap_or_default();
+            let why = format!("it matches a pattern, but lacks one of the columns {columns}");
+            (COLUMN_MISSING, why, "add the column; if the table is no outbox, narrow the pattern".into())
+        }
+        Unread::TooMany => return patterns::too_many(&format!("the events of table {table} wait")),
         Unread::Unreadable => {
             let role = source.connect.user();
             let what = format!("the events of table {table} wait, and role {role:?} may not read it");
@@ -333,8 +469,7 @@ pub fn explain(source: &SourceOptions, table: &TableName, unread: Unread) -> Fau
         }
         Unread::Undecided => (
             EXISTING_ROWS,
-            "it has rows from before it was configured, and waljet cannot tell whether they have been published"
-                .to_owned(),
+            "it has rows from before it was added, and waljet cannot tell whether they have been published".to_owned(),
             hint!(
                 "to publish all of them: {}; to publish those that your previous relay has not sent: {}; to publish none: {}",
                 command("init --backfill"),
@@ -377,12 +512,14 @@ async fn gone(control: &ControlConnection, oids: &[u32]) -> Result<HashSet<u32>,
     control.rows(CONTEXT, &sql).await?.iter().map(|row| parsed(row, "known")).collect()
 }
 
-/// Returns a fingerprint without the entries of some tables, or `None` if that would remove none or all of them.
-fn without_tables(fingerprint: &str, tables: &[Oid]) -> Option<String> {
+/// Returns a fingerprint without the entries of some tables. `None` if that would remove none of them, or all of them
+/// and the relay cannot run without a table.
+fn without_tables(fingerprint: &str, tables: &[Oid], may_be_empty: bool) -> Option<String> {
     // The checkpoint writer appends a mark if the server may have skipped rows.
     let (entries, mark) = fingerprint.split_at(fingerprint.trim_end_matches('?').len());
     let is_kept = |entry: &&str| !tables_of(entry).iter().any(|oid| tables.contains(oid));
     let rest = entries.split(' ').filter(is_kept).collect::<Vec<_>>().join(" ");
+    let rest = if rest.is_empty() && may_be_empty { NO_TABLES.to_owned() } else { rest };
     (!rest.is_empty() && rest != entries).then(|| rest + mark)
 }
 
@@ -405,9 +542,9 @@ fn mark_sql(slot: &str, is_needed: bool) -> String {
 
 fn upsert(rows: &str) -> String {
     format!(
-        "INSERT INTO waljet.{TABLE} (slot, outbox_name, outbox, state, not_before) {rows} ON CONFLICT (slot, outbox_name) \
-         DO UPDATE SET outbox = EXCLUDED.outbox, state = EXCLUDED.state, not_before = EXCLUDED.not_before \
-         WHERE EXCLUDED.state <> '{WAITING}' RETURNING NULL"
+        "INSERT INTO waljet.{TABLE} (slot, not_before, outbox_name, outbox, state, searched_at, searched_xid) {rows} \
+         ON CONFLICT (slot, outbox_name) DO UPDATE SET outbox = EXCLUDED.outbox, state = EXCLUDED.state, not_before = EXCLUDED.not_before \
+         WHERE EXCLUDED.state NOT IN ('{WAITING}', '{PATTERN}') RETURNING NULL"
     )
 }
 
@@ -428,7 +565,8 @@ mod tests {
 
     #[test]
     fn a_fingerprint_loses_only_the_dropped_tables_and_keeps_its_mark() {
-        let without = |fingerprint, oid| without_tables(fingerprint, &[Oid(oid)]);
+        let without = |fingerprint, oid| without_tables(fingerprint, &[Oid(oid)], false);
+        assert_eq!(without_tables("1:-7", &[Oid(1)], true).as_deref(), Some(NO_TABLES));
         assert_eq!(without("1:-7 12:8 2:1", 1).as_deref(), Some("12:8 2:1"));
         assert_eq!(without("1:-7 2:1?", 2).as_deref(), Some("1:-7?"));
         assert_eq!([without("1:-7 2:1", 3), without("1:-7", 1), without(POLLED, 1)], [None, None, None]);

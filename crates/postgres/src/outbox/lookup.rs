@@ -209,6 +209,12 @@ impl RowLookup {
         Some(format!("{} = ANY ({})", table.id_column(), self.array((index, table), entries)))
     }
 
+    /// Returns whether this looks in exactly the tables of a source.
+    #[must_use]
+    pub fn has_tables(&self, source: &SourceOptions) -> bool {
+        self.tables.iter().map(|table| &table.name).eq(source.tables.iter().map(|table| &table.name))
+    }
+
     /// Returns the layout of each table's rows.
     #[must_use]
     pub fn layouts(&self) -> Vec<TableLayout> {

@@ -17,8 +17,8 @@ use crate::options::TableName;
 use crate::sql::{quote_ident, quote_literal};
 
 /// `timestamp` and `timestamptz` in `pg_type`.
-pub(super) const TIMESTAMP: u32 = 1114;
-pub(super) const TIMESTAMPTZ: u32 = 1184;
+pub(crate) const TIMESTAMP: u32 = 1114;
+pub(crate) const TIMESTAMPTZ: u32 = 1184;
 
 /// The columns that a table has, each with the object id of its type.
 #[derive(Debug, Default)]
@@ -35,20 +35,28 @@ impl ColumnTypes {
         tables: Vec<&'a TableName>,
     ) -> BoxFuture<'a, Result<Vec<Self>, Fault>> {
         Box::pin(async move {
-            let mut all: Vec<Self> = std::iter::repeat_with(Self::default).take(tables.len()).collect();
-            let sql = format!(
-                "SELECT place - 1 AS index, attname, {} FROM {} listed \
-                 JOIN pg_attribute a ON attrelid = listed.oid AND attnum > 0 AND NOT attisdropped",
-                resolved_atttypid(),
-                TableName::listed(tables)
-            );
-            for row in connect.rows("read the columns of the outbox", &sql).await? {
-                if let Some(Self(columns)) = all.get_mut(parsed::<usize>(&row, "index")?) {
-                    columns.push((text(&row, "attname").to_owned(), parsed(&row, "atttypid")?));
-                }
-            }
+            let control = connect.acquire().await?;
+            let all = Self::read_on(&control, tables).await?;
+            control.keep_open();
             Ok(all)
         })
+    }
+
+    /// Like [`read`](Self::read), on an open connection.
+    pub(crate) async fn read_on(control: &ControlConnection, tables: Vec<&TableName>) -> Result<Vec<Self>, Fault> {
+        let mut all: Vec<Self> = std::iter::repeat_with(Self::default).take(tables.len()).collect();
+        let sql = format!(
+            "SELECT place - 1 AS index, attname, {} FROM {} listed \
+             JOIN pg_attribute a ON attrelid = listed.oid AND attnum > 0 AND NOT attisdropped",
+            resolved_atttypid(),
+            TableName::listed(tables)
+        );
+        for row in control.rows("read the columns of the outbox", &sql).await? {
+            if let Some(Self(columns)) = all.get_mut(parsed::<usize>(&row, "index")?) {
+                columns.push((text(&row, "attname").to_owned(), parsed(&row, "atttypid")?));
+            }
+        }
+        Ok(all)
     }
 
     /// Returns the type of a column, if the table has that column.

@@ -18,14 +18,14 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::error::{MESSAGE_PREFIX, PRIVILEGE, hint_for};
-use crate::options::{PolledTable, SourceOptions, SourceTable, TableName};
+use crate::options::{Patterns, PolledTable, SourceOptions, SourceTable, TableName};
 use crate::setup::init_lock::acquire_init_lock;
 pub use crate::setup::init_lock::set_up_alone;
 use crate::setup::install::{StepOutcome, StepResult};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::{Membership, Published};
 use crate::setup::slot::{DEFAULT_CREATE_TIMEOUT, Failover};
-use crate::setup::{install, publication, published_updates, slot, slot_order};
+use crate::setup::{install, matching_tables, publication, published_updates, slot, slot_order};
 use crate::sql::{quote_ident, quote_literal, suffixed};
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -52,6 +52,8 @@ pub struct ProvisionOptions {
     pub connect: ConnectOptions,
     /// The outbox tables.
     pub tables: Vec<ProvisionTable>,
+    /// The patterns, and which of the tables match them.
+    pub patterns: Patterns,
     /// The prefix of logical messages that are events. If it is set, functions that write such messages are created.
     pub message_prefix: Option<String>,
     /// The publication's name.
@@ -111,6 +113,7 @@ impl ProvisionOptions {
         Self {
             connect,
             tables,
+            patterns: Patterns::default(),
             message_prefix: None,
             publication: publication.into(),
             slot: slot.into(),
@@ -139,6 +142,7 @@ impl ProvisionOptions {
         let tables = self.tables.iter().map(table).collect();
         SourceOptions {
             polled: self.polled.clone(),
+            patterns: self.patterns.clone(),
             ..SourceOptions::new(self.connect.clone(), &self.slot, &self.publication, tables)
         }
     }
@@ -231,11 +235,12 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
         return plan;
     }
     let names: Vec<&TableName> = options.tables.iter().map(|table| &table.name).collect();
-    let create = publication::create_statement(&options.publication, &names);
-    let sql = format!(
-        "{create};\n-- Also publish updates, unless PostgreSQL would then reject them for lack of a replica identity.\n{}",
-        published_updates::add_statement(&options.publication)
-    );
+    let mut sql = publication::create_statement(&options.publication, &names) + ";";
+    // A later table of a pattern may lack a replica identity.
+    if options.patterns.is_empty() {
+        sql += "\n-- Also publish updates, unless PostgreSQL would then reject them for lack of a replica identity.\n";
+        sql += &published_updates::add_statement(&options.publication);
+    }
     add(StepKind::Publication, format!("publication {}", options.publication), sql);
     if options.create_slot {
         let sql = format!("{note}{}{guard};", slot::create_statement(&options.slot, options.failover));
@@ -450,13 +455,17 @@ async fn create_publication(
     step: &Statement,
 ) -> Result<StepOutcome, Fault> {
     let source = options.source();
-    let published = Published::read(control, &source).await?;
+    let mut published = Published::read(control, &source).await?;
     if published.exists() {
+        let has_added = Box::pin(matching_tables::add(control, &source, &published)).await?;
+        if has_added {
+            published = Published::read(control, &source).await?;
+        }
         if let Some(fault) = published.fault(&source) {
             return Err(fault);
         }
         let is_changed = published_updates::adjust(control, &source, &published, options.checkpoint).await?;
-        return Ok(if is_changed { StepOutcome::Replaced } else { StepOutcome::Existed });
+        return Ok(if is_changed || has_added { StepOutcome::Replaced } else { StepOutcome::Existed });
     }
     let mut step = step.clone();
     if slot::read(control, &options.slot).await?.is_none() {

@@ -3,11 +3,14 @@
 //! It also computes the publication's *fingerprint*: a text that changes with everything that decides which rows are
 //! sent. The relay stores it with its position, and so notices a change even if that was undone later.
 
+use std::collections::HashSet;
+
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Fault, hint};
+use waljet_fault::{Action, Fault, hint};
 use waljet_pgoutput::Oid;
+use waljet_pipeline::error::TABLES_CHANGED;
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
@@ -17,8 +20,10 @@ use crate::error::{
     TABLE_MISSING,
 };
 use crate::options::{SourceOptions, SourceTable, TableName};
-use crate::setup::published_updates::has_identity;
 use crate::sql::{NO_JIT, SEPARATOR, quote_ident, quote_literal};
+
+/// The fingerprint while patterns match no table. No row can be skipped then, whatever happens to the publication.
+pub(crate) const NO_TABLES: &str = "none";
 
 /// The state of one publication and one table in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -147,11 +152,41 @@ fn select(version: u32, publication: &str, tables: &[TableName]) -> String {
     )
 }
 
+/// Returns the condition that the table with this OID, and all its partitions and children, have a replica identity
+/// that the server sends. A partitioned table needs a primary key, because later partitions inherit nothing else.
+pub(crate) fn has_identity(oid: &str) -> String {
+    let generated = "SELECT FROM pg_attribute g WHERE g.attrelid = member.oid AND g.attgenerated <> '' \
+                     AND NOT g.attisdropped";
+    format!(
+        "NOT EXISTS (WITH RECURSIVE tree(relid) AS (SELECT {oid} UNION SELECT inhrelid FROM pg_inherits \
+           JOIN tree ON inhparent = tree.relid) SELECT FROM tree JOIN pg_class member ON member.oid = tree.relid \
+         WHERE NOT (member.relkind = 'r' AND member.relreplident = 'f' AND NOT EXISTS ({generated})) \
+         AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = member.oid AND i.indisvalid AND i.indimmediate \
+           AND (member.relreplident = 'd' AND i.indisprimary \
+             OR member.relkind = 'r' AND member.relreplident = 'i' AND i.indisreplident) \
+           AND NOT EXISTS ({generated} AND g.attnum = ANY (i.indkey::int2[]))))"
+    )
+}
+
 /// Returns whether two fingerprints of a publication contain the same tables, even if these were renamed. See
 /// [`Identity::publication`](waljet_pipeline::Identity::publication).
 #[must_use]
 pub fn are_same_tables(one: Option<&str>, other: Option<&str>) -> bool {
     one.map(tables_of) == other.map(tables_of)
+}
+
+/// Returns for each table of the fingerprint `now` whether it was published in the same way, without any interruption,
+/// since the fingerprint `before`.
+#[must_use]
+pub fn unchanged_tables(before: &str, now: &str) -> Vec<bool> {
+    // The checkpoint writer appends a mark if the server may have skipped rows.
+    let entries: HashSet<&str> = before.split(' ').filter(|_| !before.ends_with('?')).collect();
+    now.split(' ').map(|entry| entries.contains(entry)).collect()
+}
+
+/// Returns the fault with which a source stops, so that the relay searches for the tables of its patterns again.
+pub(crate) fn tables_changed(what: &str) -> Fault {
+    Fault::acting(TABLES_CHANGED, Action::Gap, what.to_owned()).hint("repeat the command")
 }
 
 /// Returns the tables in a fingerprint, which is a list of `<table OID>:<hash>` separated by spaces.
@@ -179,7 +214,11 @@ impl Published {
         if rows.len() != names.len() {
             return Err(crate::error::protocol("it sent too few catalog rows"));
         }
-        Ok(Self { all: rows.iter().zip(&names).map(|(row, table)| Membership::from_row(row, table)).collect() })
+        let mut all: Vec<_> = rows.iter().zip(&names).map(|(row, table)| Membership::from_row(row, table)).collect();
+        if options.tables.is_empty() && !options.patterns.is_empty() {
+            all.iter_mut().for_each(|publication| NO_TABLES.clone_into(&mut publication.fingerprint));
+        }
+        Ok(Self { all })
     }
 
     /// Returns the fault if rows of a table are not sent, or not under its name.
@@ -188,7 +227,12 @@ impl Published {
             let tables: Vec<&TableName> = options.tables.iter().map(|table| &table.name).collect();
             return Some(missing(&options.publication, &tables));
         }
-        self.of(options).find_map(|(membership, table)| membership.fault(&options.publication, &table.name))
+        self.of(options).find_map(|(membership, SourceTable { name, .. })| match membership.kind {
+            None if options.patterns.matched.contains_key(name) => {
+                Some(tables_changed(&format!("table {name} was dropped or renamed")))
+            }
+            _ => membership.fault(&options.publication, name),
+        })
     }
 
     /// Returns the fault if the publication does not send all mapped columns.
@@ -220,7 +264,7 @@ impl Published {
     /// Whether some tables are missing, and the publication sends all others.
     pub(crate) fn lacks_only_tables(&self, options: &SourceOptions) -> bool {
         let mut present = self.of(options).filter(|(membership, _)| membership.kind.is_some()).peekable();
-        present.peek().is_some()
+        (present.peek().is_some() || !options.patterns.is_empty())
             && self.all.iter().any(|membership| membership.kind.is_none())
             && present.all(|(membership, table)| membership.fault(&options.publication, &table.name).is_none())
     }

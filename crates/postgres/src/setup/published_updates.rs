@@ -11,26 +11,10 @@ use waljet_fault::{Check, Fault, hint};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::flag;
 use crate::options::SourceOptions;
-use crate::setup::publication::Published;
+use crate::setup::publication::{Published, has_identity};
 use crate::setup::slot_order;
 use crate::sql::{quote_ident, quote_literal};
 use crate::store::checkpoint::CHECKPOINT_TABLE;
-
-/// Returns the condition that the table with this OID, and all its partitions and children, have a replica identity
-/// that the server sends. A partitioned table needs a primary key, because later partitions inherit nothing else.
-pub(crate) fn has_identity(oid: &str) -> String {
-    let generated = "SELECT FROM pg_attribute g WHERE g.attrelid = member.oid AND g.attgenerated <> '' \
-                     AND NOT g.attisdropped";
-    format!(
-        "NOT EXISTS (WITH RECURSIVE tree(relid) AS (SELECT {oid} UNION SELECT inhrelid FROM pg_inherits \
-           JOIN tree ON inhparent = tree.relid) SELECT FROM tree JOIN pg_class member ON member.oid = tree.relid \
-         WHERE NOT (member.relkind = 'r' AND member.relreplident = 'f' AND NOT EXISTS ({generated})) \
-         AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = member.oid AND i.indisvalid AND i.indimmediate \
-           AND (member.relreplident = 'd' AND i.indisprimary \
-             OR member.relkind = 'r' AND member.relreplident = 'i' AND i.indisreplident) \
-           AND NOT EXISTS ({generated} AND g.attnum = ANY (i.indkey::int2[]))))"
-    )
-}
 
 /// Returns the condition that publication `p` can send updates: it names its tables, and no schema.
 fn is_safe() -> String {
@@ -67,7 +51,7 @@ async fn read_outdated(control: &ControlConnection, source: &SourceOptions) -> R
          FROM pg_publication p WHERE p.pubname = {} AND EXISTS (SELECT {}) AND p.pubupdate <> {}",
         quote_literal(&source.publication),
         slot_order::own_comment(&source.slot),
-        is_safe()
+        if source.patterns.is_empty() { is_safe() } else { "false".to_owned() }
     );
     Ok(control.rows("check what the publication may send", &sql).await?.pop())
 }

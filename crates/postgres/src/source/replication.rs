@@ -155,10 +155,9 @@ impl ReplicationSource {
         let relations = Relations::read(&control, &options).await?;
         if let Some(fault) = published.fault(&options).or_else(|| published.columns_fault(&options)) {
             let renamed = relations.renamed_since(&self.relations, &control).await?;
-            let fault = renamed.unwrap_or(fault);
-            // A running relay retries until the publication is correct. At the start, the checks have already reported
-            // this fault.
-            return Err(Fault { action: Action::Retry, ..fault }.retry_within(RECHECK_INTERVAL));
+            // At the start, the checks have already reported this fault.
+            let fault = publication_watch::until_corrected(renamed.unwrap_or(fault));
+            return Err(fault.retry_within(RECHECK_INTERVAL));
         }
         if let SampleComparison::Changed(from, to) = comparison {
             warn_of_change(&options, from, to);

@@ -31,7 +31,7 @@ use waljet_postgres::time_zone::value_at;
 use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{
     AgeColumns, Failover, Pending, ReplaySource, SlotLifetime, SlotState, TableName, TableOptions, TableRows,
-    TableSource, are_same_tables,
+    TableSource, are_same_tables, unchanged_tables,
 };
 
 use super::owner::RecoveryLock;
@@ -69,6 +69,8 @@ pub(super) struct RecoveryServers<Lock = Arc<RecoveryLock>> {
     pub(super) stream_before: Option<StreamBefore>,
     /// For each table, an SQL condition that selects the rows that may be missing events. `None` selects all rows.
     pub(super) filters: Vec<Option<String>>,
+    /// For each table, whether the slot has all its events, so that its rows are not read. Empty if there is none.
+    in_slot: Vec<bool>,
     /// For each table, the columns that show the age of a row.
     pub(super) ages: Vec<AgeColumns>,
     /// The state of the relay's slot at the last `read_server`. `None` if it does not exist, or with polling.
@@ -137,6 +139,7 @@ impl RecoveryServers<()> {
             is_dry_run: false,
             stream_before,
             filters,
+            in_slot: Vec::new(),
             ages,
             slot: None,
             source: None,
@@ -146,7 +149,7 @@ impl RecoveryServers<()> {
     /// Attaches the recovery lock, which allows a catch-up, and applies the publication's row filters.
     pub(super) fn owned_by(mut self, owner: Arc<RecoveryLock>, new_slot: NewSlot) -> RecoveryServers {
         self.narrow(owner.filters().cloned());
-        let Self { config, has_stream, is_dry_run, stream_before, filters, ages, slot, source, .. } = self;
+        let Self { config, has_stream, is_dry_run, stream_before, filters, in_slot, ages, slot, source, .. } = self;
         let claim = owner.claim().cloned();
         RecoveryServers {
             config,
@@ -157,6 +160,7 @@ impl RecoveryServers<()> {
             is_dry_run,
             stream_before,
             filters,
+            in_slot,
             ages,
             slot,
             source,
@@ -175,6 +179,11 @@ impl<Lock> RecoveryServers<Lock> {
         }
     }
 
+    /// Returns the tables whose rows are read, each with its index.
+    pub(super) fn read_tables(&self) -> impl Iterator<Item = (usize, (&OutboxTable, &TableName))> {
+        self.config.tables().enumerate().filter(|(index, _)| self.in_slot.get(*index) != Some(&true))
+    }
+
     /// Returns what a snapshot of the checkpoint proves about a table: nothing, if the table is new.
     pub(super) fn snapshot_for(&self, table: &TableName, stored: Option<&Visible>) -> Option<Visible> {
         let is_new = self.config.source.changes.is_new(table);
@@ -191,14 +200,13 @@ impl<Lock> RecoveryServers<Lock> {
     /// Describes, for each table, the rows that a catch-up reads. `stored` is a PostgreSQL snapshot whose visible rows
     /// are known to be in the stream. They can be skipped only if the table has a column with the transaction id.
     fn table_rows(&self, stored: Option<&Visible>) -> Vec<TableRows> {
-        let tables = self.config.tables().zip(&self.filters);
-        tables
-            .map(|((table, name), filter)| TableRows {
+        self.read_tables()
+            .map(|(index, (table, name))| TableRows {
                 table: name.clone(),
                 sequence: table.columns.sequence.clone(),
                 created_at: table.columns.created_at.clone(),
                 stored: table.columns.xid.clone().zip(self.snapshot_for(name, stored)),
-                filter: filter.clone(),
+                filter: self.filters[index].clone(),
             })
             .collect()
     }
@@ -260,6 +268,13 @@ impl RecoveryBackend for RecoveryServers {
 
     fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool {
         are_same_tables(before, now)
+    }
+
+    fn leave_out_unchanged_tables(&mut self, before: &str, now: &str) {
+        let unchanged = unchanged_tables(before, now);
+        if unchanged.contains(&false) {
+            self.in_slot = unchanged;
+        }
     }
 
     async fn read_server(&mut self) -> Result<ServerState, Fault> {

@@ -34,6 +34,8 @@ use crate::takeover::{has_all_since, stream_state};
 
 /// What is needed to query one outbox table.
 struct TableQuery<'a> {
+    /// The table's place in the configuration.
+    index: usize,
     /// The connection, the table, its columns, and which rows are left out.
     rows: RowOptions,
     /// Makes the id of an event from the id of its row.
@@ -54,9 +56,9 @@ struct DeadLetterId {
 impl<O> RecoveryServers<O> {
     /// Describes each outbox table, excluding the rows visible in `stored`.
     fn outbox_tables(&self, stored: Option<&Visible>) -> Vec<TableQuery<'_>> {
-        let tables = self.config.tables().zip(&self.filters);
-        tables
-            .map(|((table, name), filter)| TableQuery {
+        self.read_tables()
+            .map(|(index, (table, name))| TableQuery {
+                index,
                 rows: RowOptions {
                     connect: self.config.source.connect.clone(),
                     table: name.clone(),
@@ -67,7 +69,7 @@ impl<O> RecoveryServers<O> {
                 },
                 event_ids: self.config.outbox.event_ids(table),
                 xid_column: table.columns.xid.as_deref(),
-                filter: filter.as_deref(),
+                filter: self.filters[index].as_deref(),
             })
             .collect()
     }
@@ -113,7 +115,7 @@ impl<O> Rows for RecoveryServers<O> {
     }
 
     fn has_order(&self) -> bool {
-        self.config.tables().all(|(table, _)| table.columns.sequence.is_some())
+        self.read_tables().all(|(_, (table, _))| table.columns.sequence.is_some())
     }
 
     async fn count_missing(
@@ -123,14 +125,15 @@ impl<O> Rows for RecoveryServers<O> {
     ) -> Result<Missing, Fault> {
         let (mut missing, dropped) = (Missing::default(), Box::pin(self.dropped_events(stored)).await?);
         let is_missing = |id: IdDigest| is_missing(id) && !dropped.contains(&id);
-        for (TableQuery { rows, event_ids, filter, .. }, table) in
-            self.outbox_tables(stored).into_iter().zip(&self.config.outbox.tables)
-        {
+        for TableQuery { index, rows, event_ids, filter, .. } in self.outbox_tables(stored) {
+            let table = &self.config.outbox.tables[index];
             let is_missing = |row_id: &str| is_missing(IdDigest::of(&event_ids.event_id(row_id)));
             let uncertain = missing.uncertain_aggregates;
             rows.count_missing((&table.columns, filter), is_missing, &mut missing).await?;
-            // As at a first backfill, the operator has asked for these rows in whatever order they can be read.
-            if self.config.source.changes.is_decided(&rows.table) {
+            // As at a first backfill, the operator has asked for these rows in whatever order they can be read. The
+            // physical order of a tenant's first rows is that of their inserts.
+            let changes = &self.config.source.changes;
+            if changes.is_decided(&rows.table) || changes.is_new(&rows.table) && self.config.outbox.is_matched(table) {
                 missing.uncertain_aggregates = uncertain;
             }
         }
@@ -203,9 +206,8 @@ impl<O> Rows for RecoveryServers<O> {
         snapshot: Option<&Visible>,
         mut each: impl FnMut(&str, IdDigest, RowAge),
     ) -> Result<(), Fault> {
-        for (TableQuery { rows, event_ids, filter, .. }, columns) in
-            self.outbox_tables(stored).into_iter().zip(&self.ages)
-        {
+        for TableQuery { index, rows, event_ids, filter, .. } in self.outbox_tables(stored) {
+            let columns = &self.ages[index];
             let (key, is_new) = (columns.key(), self.config.source.changes.is_new(&rows.table));
             let each_row = |row_id: &str, age| {
                 // However old a row of a new table is, it is new to the relay, so its event cannot have expired.

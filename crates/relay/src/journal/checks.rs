@@ -117,7 +117,7 @@ async fn extent(journal: &JournalTable, head: &Head) -> Result<Check, Fault> {
 /// Rehearses a refill of the newest messages, which a power cut is most likely to lose. Warns if their rows have no
 /// index, are gone, or have become too large.
 async fn check_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Check>, Fault> {
-    let rules = id_rules(config).await?;
+    let (rules, config) = (id_rules(config).await?, &Box::new(crate::patterns::expand(config).await?));
     let mut lookup = RowLookup::open(&config.source, &config.outbox).await?.with_id_rules(&rules, &config.outbox);
     let mut checks = Vec::new();
     for (table, create_index_sql) in lookup.without_index() {

@@ -15,7 +15,7 @@ use waljet_stream::Part;
 
 use super::retained::RetainedWal;
 use crate::dead_letters::RelayDeadLetters;
-use crate::{RelayOptions, coverage};
+use crate::{RelayOptions, coverage, patterns};
 
 /// Rebuilds messages from the outbox tables and the store of dead letters.
 pub(crate) struct OriginalMessages<'a> {
@@ -64,8 +64,7 @@ impl<'a> OriginalMessages<'a> {
     }
 
     async fn open(config: &RelayOptions, rules: Option<Vec<IdRule>>) -> Result<(RowLookup, Restorer), Fault> {
-        // A reader of the archive keeps its options while tables come and go. Its role may not see their records.
-        let config = &Box::new(coverage::narrow(config).await.unwrap_or_else(|_| config.clone()));
+        let config = &Box::new(readable(config).await?);
         let rules = if let Some(rules) = rules { rules } else { super::id_rules(config).await? };
         let rows = RowLookup::open(&config.source, &config.outbox).await?.with_id_rules(&rules, &config.outbox);
         let restorer = Restorer::new(config.message_options(), &rows.layouts())?;
@@ -89,6 +88,13 @@ impl Originals for OriginalMessages<'_> {
         // Use the connection from `open_ahead` if there is one, and otherwise open it on first use.
         if let Some(Ok(opened)) = self.opening.join_next().await {
             self.tables = Some(opened?);
+        }
+        // The row of a table that has appeared since would look deleted.
+        if let Some((rows, _)) = &self.tables
+            && self.config.outbox.has_patterns()
+            && !rows.has_tables(&Box::pin(readable(self.config)).await?.source)
+        {
+            self.tables = None;
         }
         let (rows, _) = match &mut self.tables {
             Some(tables) => tables,
@@ -118,6 +124,16 @@ impl Originals for OriginalMessages<'_> {
         let is_whole = record.letter.event.payload.is_some() || record.payload_bytes.is_none();
         Ok(restorer.of_dead_letter(&record.letter, entry).filter(|_| is_whole))
     }
+}
+
+/// Returns the options for the tables that can be read now. A reader of the archive keeps its options while tables come
+/// and go, and its role may not see their records.
+async fn readable(config: &RelayOptions) -> Result<RelayOptions, Fault> {
+    let config = patterns::expand(config).await?;
+    Ok(match coverage::read(&config).await {
+        Ok(changes) => coverage::narrowed(&config, changes),
+        Err(_) => config,
+    })
 }
 
 /// Returns the key by which an entry's dead letter is found: its WAL position and commit time.

@@ -16,10 +16,10 @@ use waljet_pipeline::ConnectionState;
 use waljet_pipeline::error::{NOT_DRAINED, SLOT_ACTIVE};
 use waljet_postgres::{PolledDatabase, RepairLock, SharedControlConnection, SqlSession};
 
-use super::{OnGap, RelayService, with_heartbeat};
+use super::{OnGap, RelayService, has_other_tables, with_heartbeat};
 use crate::assemble::{Gap, StatusViews, assemble};
-use crate::process_state::Restored;
-use crate::{RelayOptions, checkpoint};
+use crate::process_state::{ProcessState, Restored};
+use crate::{RelayOptions, checkpoint, coverage};
 
 /// How often to poll the progress of a repair.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,6 +33,7 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const MAX_ATTEMPTS: u32 = 10;
 
 /// The point that a repair must reach: everything that was committed when it started.
+#[derive(Clone)]
 pub(super) enum RepairTarget {
     /// A PostgreSQL snapshot as text, for a relay that polls.
     Snapshot(String),
@@ -50,18 +51,29 @@ pub fn repair<'a>(
     reporter: &'a dyn Reporter,
 ) -> Job<'a, Restored> {
     Box::pin(async move {
-        let service = RelayService {
-            repair_target: Some(RepairTarget::read(config).await?),
-            keeps_sequences,
-            ..RelayService::new(config, on_gap)?
-        };
-        // A shutdown signal that never fires: the caller stops a repair by dropping it.
-        let (_, mut never) = Trigger::new();
-        tokio::select! {
-            ended = service.publish_and_catch_up(&mut never, None, reporter) => {
-                ended.map(|()| service.process.restored().clone())
+        let (target, process) = (RepairTarget::read(config).await?, ProcessState::default());
+        let (mut config, mut attempts) = (Box::new(config.clone()), 1);
+        loop {
+            let service = RelayService {
+                repair_target: Some(target.clone()),
+                keeps_sequences,
+                ..RelayService::of_process(&config, on_gap, process.clone())?
+            };
+            // A shutdown signal that never fires: the caller stops a repair by dropping it.
+            let (_, mut never) = Trigger::new();
+            let ended = tokio::select! {
+                ended = service.publish_and_catch_up(&mut never, None, reporter) => ended,
+                fault = service.until_stuck() => Err(fault.into()),
+            };
+            let Err(failure) = ended else { return Ok(process.restored().clone()) };
+            drop(service);
+            // Tenants may come and go during a repair.
+            let now = if config.outbox.has_patterns() { coverage::narrow(&config).await.ok() } else { None };
+            let is_other = |now: &RelayOptions| now.source.patterns.matched != config.source.patterns.matched;
+            match now.filter(|now| has_other_tables(&failure) || is_other(now)) {
+                Some(now) if attempts < MAX_ATTEMPTS => (*config, attempts) = (now, attempts + 1),
+                _ => return Err(failure),
             }
-            fault = service.until_stuck() => Err(fault.into()),
         }
     })
 }

@@ -12,17 +12,31 @@ use tracing::info;
 use waljet_fault::{Action, Fault};
 use waljet_job::{Exit, Failure, Reporter, Shutdown, Trigger};
 use waljet_pipeline::next_aligned_tick;
+use waljet_postgres::error::TABLE_MISSING;
 use waljet_postgres::{TableChanges, Unread};
 
-use super::{RelayService, stopped_before_connecting, with_heartbeat};
+use super::{RelayService, has_other_tables, stopped_before_connecting, with_heartbeat};
 use crate::assemble::{Gap, assemble};
-use crate::coverage;
 use crate::spans::Traces;
+use crate::{RelayOptions, coverage, patterns};
 
 /// How often the tables are compared while one waits, or while the relay cannot read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether a dropped table is back.
 const DROPPED_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The tables at one comparison.
+struct Tables {
+    /// The options with all tables that match the patterns.
+    all: RelayOptions,
+    changes: TableChanges,
+}
+
+impl Tables {
+    fn is_same(&self, other: &Self) -> bool {
+        self.changes == other.changes && self.all.source.patterns.matched == other.all.source.patterns.matched
+    }
+}
 
 impl RelayService<'_> {
     /// Runs the main loop, and starts it again whenever the tables have changed.
@@ -35,9 +49,9 @@ impl RelayService<'_> {
         if !coverage::applies(self.config) {
             return self.run_main_loop(shutdown, traces, reporter).await;
         }
-        let mut changes = self.read_tables(shutdown).await?;
+        let mut tables = self.read_tables(shutdown).await?;
         loop {
-            let config = Box::new(coverage::narrowed(self.config, changes.clone()));
+            let config = Box::new(coverage::narrowed(&tables.all, tables.changes.clone()));
             let service = Box::new(RelayService {
                 config: &config,
                 on_gap: self.on_gap,
@@ -51,18 +65,18 @@ impl RelayService<'_> {
             let ended = tokio::select! {
                 biased;
                 ended = Box::pin(service.run_main_loop(&mut stop, traces, reporter)) => ended,
-                never = Box::pin(self.stop_at_change(&changes, &trigger, shutdown)) => match never {},
+                never = Box::pin(self.stop_at_change(&tables, &trigger, shutdown)) => match never {},
             };
             if shutdown.has_begun() {
                 return ended;
             }
             self.has_started.store(service.has_started.load(Ordering::Relaxed), Ordering::Relaxed);
             // A table that was dropped may have caused the failure before anything else has noticed it.
-            let before = std::mem::replace(&mut changes, self.read_tables(shutdown).await?);
-            if before == changes && !stop.has_begun() {
+            let before = std::mem::replace(&mut tables, self.read_tables(shutdown).await?);
+            if before.is_same(&tables) && !stop.has_begun() && !ended.as_ref().is_err_and(has_other_tables) {
                 return ended;
             }
-            info!("the outbox tables have changed");
+            info!(tables = tables.all.outbox.tables.len(), "the outbox tables have changed");
         }
     }
 
@@ -79,16 +93,22 @@ impl RelayService<'_> {
     }
 
     /// Compares the tables. Waits while the database does not respond, and while only waiting tables are left.
-    async fn read_tables(&self, shutdown: &mut Shutdown) -> Result<TableChanges, Failure> {
+    async fn read_tables(&self, shutdown: &mut Shutdown) -> Result<Box<Tables>, Failure> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
         self.handle.set_current(&views);
         let read = async {
             loop {
-                let fault: Fault = match coverage::update(self.config).await {
-                    Ok(changes) => match coverage::first_waiting(self.config, &changes) {
-                        Some(fault) if changes.unread.len() == self.config.source.tables.len() => fault,
-                        _ => return Ok(changes),
+                let compared = async {
+                    let all = patterns::expand(self.config).await?;
+                    Ok::<_, Fault>(Box::new(Tables { changes: coverage::update(&all).await?, all }))
+                };
+                let fault = match Box::pin(compared).await {
+                    Ok(tables) => match coverage::first_waiting(&tables.all, &tables.changes) {
+                        Some(fault) if coverage::has_nothing_to_read(&tables.all, &tables.changes.unread) => fault,
+                        _ => return Ok(tables),
                     },
+                    // A table was dropped after the search had found it.
+                    Err(fault) if fault.code == TABLE_MISSING && self.config.outbox.has_patterns() => fault,
                     Err(fault) if fault.action == Action::Retry => fault,
                     Err(fault) => return Err(Failure { exit: Exit::CheckFault, faults: vec![fault] }),
                 };
@@ -104,10 +124,11 @@ impl RelayService<'_> {
     }
 
     /// Drains the main loop when the tables differ from `known`, and passes a shutdown on to it.
-    async fn stop_at_change(&self, known: &TableChanges, trigger: &Trigger, shutdown: &mut Shutdown) -> Infallible {
+    async fn stop_at_change(&self, known: &Tables, trigger: &Trigger, shutdown: &mut Shutdown) -> Infallible {
         tokio::select! {
             () = shutdown.draining() => {}
             () = self.until_changed(known) => {}
+            () = self.until_other_tables_match(&known.all.source), if known.all.outbox.has_patterns() => {}
         }
         trigger.drain();
         shutdown.aborting().await;
@@ -117,8 +138,8 @@ impl RelayService<'_> {
 
     /// Waits until the tables differ from `known`. The source notices a dropped table by itself, so a relay that reads
     /// all its tables sends no query for this.
-    async fn until_changed(&self, known: &TableChanges) {
-        let is_waiting = !known.pending.is_empty() || coverage::first_waiting(self.config, known).is_some();
+    async fn until_changed(&self, Tables { all, changes: known }: &Tables) {
+        let is_waiting = !known.pending.is_empty() || coverage::first_waiting(all, known).is_some();
         let has_dropped = known.unread.iter().any(|(_, unread)| *unread == Unread::Dropped);
         // The relay that was at work during the last comparison. Its checkpoint has listed the tables by then.
         let (mut compared_with, mut compared_at) = (None, Instant::now());
@@ -131,7 +152,7 @@ impl RelayService<'_> {
                 continue;
             }
             // The relay reports a database that does not respond.
-            let Ok(changes) = coverage::update(self.config).await else { continue };
+            let Ok(changes) = coverage::update(all).await else { continue };
             if changes != *known {
                 return;
             }

@@ -12,8 +12,10 @@ use waljet_ops::copy::forget_earlier_copy;
 use waljet_ops::dev_locks::{HeldLocks, Lock};
 use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, InitStep, Roles, Start, StepReporter, Warnings};
 use waljet_postgres::SqlSession;
+use waljet_postgres::TableName;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::sql::quote_literal;
+use waljet_relay::patterns;
 
 use super::stream::{self, DevStream, StreamOwner};
 
@@ -65,9 +67,14 @@ impl<'a> DevDatabase<'a> {
         Ok(Self { config, session: SqlSession::read_only(&config.relay.source.connect).await? })
     }
 
+    /// Returns the outbox tables without the patterns, whose tables the relay follows by itself.
+    fn named_tables(&self) -> impl Iterator<Item = &TableName> {
+        self.config.relay.tables().map(|(_, name)| name).filter(|name| !name.is_pattern())
+    }
+
     pub(super) async fn identity(&self) -> Result<Identity, Fault> {
         const WALJET_TABLES: [&str; 3] = ["waljet.checkpoint", "waljet.consumer_declaration", "waljet.target"];
-        let outbox = self.config.relay.tables().map(|(_, name)| name.quoted());
+        let outbox = self.named_tables().map(TableName::quoted);
         let names: Vec<_> =
             WALJET_TABLES.map(str::to_owned).into_iter().chain(outbox).map(|name| quote_literal(&name)).collect();
         let query = format!(
@@ -91,7 +98,9 @@ impl<'a> DevDatabase<'a> {
         shutdown: Shutdown,
         reporter: &dyn StepReporter,
     ) -> Result<PreparedDatabase, Failure> {
-        let (config, source) = (self.config, &self.config.relay.source);
+        let mut config = Box::new(self.config.clone());
+        config.relay = patterns::expand(&config.relay).await?;
+        let (config, source) = (&*config, &config.relay.source);
         Box::pin(init::upgrade(&source.connect, &ChangesOnlyReporter(reporter))).await?;
         let installation = Installation::open(&source.connect, source).await?;
         let is_reset = installation.is_reset().await?;
@@ -166,7 +175,7 @@ impl<'a> DevDatabase<'a> {
     /// Completes when an outbox table is truncated, as by Django's `flush` command. Truncation changes its
     /// `relfilenode`.
     pub(super) async fn truncated(&self) {
-        let names: Vec<_> = self.config.relay.tables().map(|(_, name)| quote_literal(&name.quoted())).collect();
+        let names: Vec<_> = self.named_tables().map(|name| quote_literal(&name.quoted())).collect();
         let query = format!(
             "SELECT relfilenode FROM unnest(ARRAY[{}]::text[]) name JOIN pg_class ON oid = to_regclass(name) ORDER BY name",
             names.join(", ")

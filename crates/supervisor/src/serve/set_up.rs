@@ -23,7 +23,7 @@ use waljet_postgres::Unread;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::installation::served::{LastStart, Served, SourceChoice};
 use waljet_postgres::provision::set_up_alone;
-use waljet_relay::{RelayOptions, coverage, journal};
+use waljet_relay::{RelayOptions, coverage, journal, patterns};
 
 use super::settings::{BaseSettings, Installed};
 use super::{Context, after_dev};
@@ -130,9 +130,11 @@ impl SetUp<'_> {
         }
 
         // A dropped table is not created again, and one that is not in the publication holds up no other.
-        let changes = coverage::read(&config.relay).await?;
         let mut to_set_up = Box::new(Config::clone(&config));
-        to_set_up.relay = coverage::without(&config.relay, &changes, &[Unread::Dropped, Unread::Unpublished]);
+        to_set_up.relay = patterns::expand(&config.relay).await?;
+        let changes = coverage::read(&to_set_up.relay).await?;
+        let left_out = [Unread::Dropped, Unread::Unpublished, Unread::Unfit, Unread::TooMany];
+        to_set_up.relay = coverage::without(&to_set_up.relay, &changes, &left_out);
 
         // Create the missing objects. If `dispatch.databases` is set, `add_tables_of_readers` creates the dispatcher's.
         let with = Parts { dispatch: !config.dispatch.names_databases, deliver: false };
@@ -163,7 +165,8 @@ impl SetUp<'_> {
         let fence = if base.own_nats.is_some() { Some(database.fence().await?) } else { None };
         let prepared = self.prepare(&config, Installed { polls, created_at, fence, ..Installed::default() }).await?;
         if is_later {
-            Box::pin(first_start::begin(&prepared.config.relay, &ChangesOnlyReporter(*host))).await?;
+            let relay = Box::new(patterns::expand(&prepared.config.relay).await?);
+            Box::pin(first_start::begin(&relay, &ChangesOnlyReporter(*host))).await?;
         }
         Ok(prepared)
     }

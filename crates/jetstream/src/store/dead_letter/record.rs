@@ -27,6 +27,9 @@ pub(super) struct StoredDeadLetter {
     pub(super) commit_time: i64,
     /// The ordering key, untruncated: aggregate type and aggregate id.
     pub(super) key: Option<[String; 2]>,
+    /// The table, if it is a part of that key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) key_scope: Option<String>,
     pub(super) event_id: Option<String>,
     pub(super) aggregate_type: Option<String>,
     pub(super) aggregate_id: Option<String>,
@@ -82,6 +85,7 @@ impl StoredDeadLetter {
                 .map(|value| String::from_utf8_lossy(value).chars().take(MAX_LISTED_CHARS).collect::<String>())
         };
         self.key = event.key().and_then(|_| Some([whole(&event.aggregate_type)?, whole(&event.aggregate_id)?]));
+        self.key_scope = event.key_scope();
         self.event_id = shown(&event.id);
         self.aggregate_type = shown(&event.aggregate_type);
         self.aggregate_id = shown(&event.aggregate_id);
@@ -123,7 +127,7 @@ impl StoredDeadLetter {
     pub(super) fn open_letter(&self, number: u64) -> OpenDeadLetter {
         OpenDeadLetter {
             number,
-            key: self.key.as_ref().map(|[kind, id]| OrderingKey::of(kind, id)),
+            key: self.key.as_ref().map(|[kind, id]| OrderingKey::of(kind, id).within(self.key_scope.as_deref())),
             state: self.state,
             reason: self.reason.clone(),
             size: self.size,

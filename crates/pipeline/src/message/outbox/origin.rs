@@ -2,8 +2,10 @@
 //! with its origin and its additional columns, which a dead letter keeps.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
 use bytes::Bytes;
+use waljet_event::matches_pattern;
 
 use crate::message::row_headers;
 use crate::{ColumnTemplate, Columns, EventError, EventIds, OutboxOptions, OutboxTable};
@@ -34,6 +36,59 @@ pub(crate) struct EventOrigin {
     pub(crate) is_message: bool,
     /// How its row ids become event ids.
     pub(crate) ids: EventIds,
+    /// Whether it matches a pattern. Its name is then a part of its events' ordering keys.
+    pub(crate) is_matched: bool,
+}
+
+/// Finds an origin among many, by its place in their list.
+#[derive(Clone, Debug)]
+pub(crate) struct OriginIndex {
+    by_name: HashMap<String, usize>,
+    by_context: HashMap<Bytes, usize>,
+    patterns: Vec<OutboxTable>,
+    /// The origin of the logical messages.
+    pub(crate) messages: Option<usize>,
+}
+
+impl OriginIndex {
+    pub(crate) fn new(origins: &[EventOrigin], options: &OutboxOptions) -> Self {
+        let (patterns, messages) = (options.patterns.clone(), origins.iter().position(|origin| origin.is_message));
+        let mut index = Self { by_name: HashMap::new(), by_context: HashMap::new(), patterns, messages };
+        origins.iter().enumerate().for_each(|(place, origin)| index.add(place, origin));
+        index
+    }
+
+    fn add(&mut self, place: usize, origin: &EventOrigin) {
+        self.by_name.entry(origin.name.clone()).or_insert(place);
+        if let Some(context) = &origin.context {
+            self.by_context.entry(context.clone()).or_insert(place);
+        }
+    }
+
+    /// Returns the origin whose events have exactly this context.
+    pub(crate) fn with_context(&self, context: &[u8]) -> Option<usize> {
+        self.by_context.get(context).copied()
+    }
+
+    /// Returns the origin with this name. A table that matches a pattern is added to `origins` if they lack it, since
+    /// the WAL and the dead letters still have events of tables that no longer exist.
+    pub(crate) fn named(&mut self, name: &str, origins: &mut Vec<EventOrigin>) -> Option<usize> {
+        if let Some(place) = self.by_name.get(name) {
+            return Some(*place);
+        }
+        let pattern = self.patterns.iter().find(|pattern| matches_pattern(&pattern.to_string(), name))?;
+        let (schema, own_name) = name.split_once('.')?;
+        let options = OutboxOptions {
+            tables: vec![OutboxTable { schema: schema.to_owned(), name: own_name.to_owned(), ..pattern.clone() }],
+            patterns: vec![pattern.clone()],
+            matched: [name.to_owned()].into(),
+            ..OutboxOptions::default()
+        };
+        let origin = EventOrigin::all(&options).pop()?;
+        self.add(origins.len(), &origin);
+        origins.push(origin);
+        Some(origins.len() - 1)
+    }
 }
 
 impl EventOrigin {
@@ -51,6 +106,7 @@ impl EventOrigin {
             body: table.body.clone(),
             is_message: false,
             ids: options.event_ids(table),
+            is_matched: options.is_matched(table),
         };
         let messages = options.message_prefix.as_ref().map(|prefix| Self {
             name: format!("message:{prefix}"),
@@ -63,14 +119,15 @@ impl EventOrigin {
             json_only: false,
             body: None,
             is_message: true,
-            ids: if options.tables.is_empty() {
+            is_matched: false,
+            ids: if options.tables.is_empty() && options.patterns.is_empty() {
                 EventIds::Plain
             } else {
                 EventIds::of_several(&format!("message:{prefix}"))
             },
         });
         let mut all: Vec<Self> = options.configured().map(table).chain(messages).collect();
-        if all.len() > 1 {
+        if all.len() > 1 || options.has_patterns() {
             for origin in &mut all {
                 origin.is_only = false;
                 origin.name_in_context();
@@ -81,7 +138,9 @@ impl EventOrigin {
 
     /// Makes the context of each event name this origin.
     pub(crate) fn name_in_context(&mut self) {
-        self.context = Some(Context { table: Some(self.name.clone()), columns: Vec::new() }.to_json());
+        self.context = Some(
+            Context { table: Some(self.name.clone()), is_matched: self.is_matched, columns: Vec::new() }.to_json(),
+        );
     }
 
     /// Returns the table of the event with this context; `None` for a logical message.
@@ -114,7 +173,7 @@ impl EventOrigin {
             return self.context.clone();
         }
         let table = self.context.is_some().then(|| self.name.clone());
-        Some(Context { table, columns }.to_json())
+        Some(Context { table, is_matched: self.is_matched, columns }.to_json())
     }
 }
 
@@ -123,6 +182,8 @@ impl EventOrigin {
 pub(crate) struct Context {
     /// The origin, if there are several, or if a template names the table.
     pub(crate) table: Option<String>,
+    /// Whether that is a table that matches a pattern.
+    pub(crate) is_matched: bool,
     /// Additional columns that are not NULL.
     pub(crate) columns: Vec<(String, String)>,
 }
@@ -139,6 +200,9 @@ impl Context {
         let mut members = Vec::new();
         if let Some(table) = &self.table {
             members.push(("table", row_headers::text_to_json(table)));
+        }
+        if self.is_matched {
+            members.push(("matched", b"true"[..].into()));
         }
         if !self.columns.is_empty() {
             members.push(("columns", row_headers::to_json(&self.columns)));
@@ -159,6 +223,7 @@ impl Context {
         for (name, value) in row_headers::members(json)? {
             match &*name {
                 "table" => context.table = Some(serde_json::from_str(value.get()).ok()?),
+                "matched" => context.is_matched = serde_json::from_str(value.get()).ok()?,
                 "columns" => context.columns = row_headers::texts(value.get().as_bytes())?,
                 _ => return None,
             }

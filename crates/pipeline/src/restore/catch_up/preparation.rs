@@ -79,6 +79,9 @@ impl Recovery {
                 (TableCatchUp { still_valid, kept, history }, may_be_nothing)
             }
         };
+        if let Some((before, now)) = initial.only_change_of_publication(&catch_up) {
+            backend.leave_out_unchanged_tables(before, now);
+        }
         let recorder = backend.recorder().await?;
         let evidence = Box::pin(initial.journal_evidence(recorder.as_ref(), backend.now())).await?;
         let known = initial.snapshot_of_published_rows(backend, &catch_up, evidence.as_ref()).await?;
@@ -164,6 +167,15 @@ impl InitialState {
                 && matches!(cause, Some(Cause::PublicationChanged | Cause::UnfinishedCatchUp { keeps_slot: true, .. }))
         };
         catch_up.kept.is_some() || self.stored.as_ref().is_some_and(has_only_other_tables)
+    }
+
+    /// Returns the stored and the present fingerprint if nothing else has happened. The slot then has all events of the
+    /// tables for which the publication is the same.
+    fn only_change_of_publication(&self, catch_up: &TableCatchUp) -> Option<(&str, &str)> {
+        let stored = self.stored.as_ref().filter(|stored| stored.gap.is_none())?;
+        let is_intact = catch_up.kept.is_some() && catch_up.history == DatabaseHistory::Whole && !self.went_back();
+        let fingerprints = stored.publication.as_deref().zip(self.server_state.server.publication.as_deref());
+        fingerprints.filter(|_| is_intact && !self.has_moved() && self.options.compare == Compare::Unconfirmed)
     }
 
     fn plan(&self, backend: &impl RecoveryBackend) -> Result<RecoveryPlan, Fault> {

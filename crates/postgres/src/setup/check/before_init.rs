@@ -21,7 +21,7 @@ use crate::setup::polling::objects::ROUND_TABLE;
 use crate::setup::provision::{OTHER_PROGRAM, ProvisionOptions, ProvisionTable};
 use crate::setup::publication::{Membership, Published};
 use crate::setup::risks::child_tables::ChildTables;
-use crate::setup::{grant, slot, standby};
+use crate::setup::{grant, matching_tables, slot, standby};
 use crate::sql::quote_literal;
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -88,7 +88,7 @@ async fn collect_faults(
         tables.push((table, state.kind.is_some()));
     }
     if !polls && published.exists() && tables.iter().all(|(_, exists)| *exists) {
-        faults.extend(published.fault(&source));
+        faults.extend(Box::pin(matching_tables::fault(&control, &source, &published)).await?);
     }
     let denied = missing_privileges(&control, options, &tables, polls || published.exists()).await?;
     faults.extend(denied.map(|fault| fault.hint(ask_superuser(options, flags))));

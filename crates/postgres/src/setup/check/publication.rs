@@ -18,7 +18,8 @@ pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) 
         return Ok(published.fault(options).map(|fault| Check::fault(name, fault)).into_iter().collect());
     }
     if options.tables.is_empty() {
-        return Ok(vec![Check::good(name, "exists, for logical messages")]);
+        let purpose = if options.patterns.is_empty() { "for logical messages" } else { "and no table is read yet" };
+        return Ok(vec![Check::good(name, format!("exists, {purpose}"))]);
     }
     let mut checks = Vec::new();
     for (state, table) in published.of(options) {

@@ -88,6 +88,8 @@ impl PolledDatabase {
             // The successor is the configured table at the same place in the list, unless that was already polled.
             let successor = self.options.polled_tables().get(index).zip(wanted.get(index));
             let successor = successor.filter(|(_, new)| is_recorded || !stored.contains(new));
+            // Among the tables of a pattern, the place says nothing.
+            let successor = successor.filter(|(new, _)| !self.options.patterns.matched.contains_key(&new.name));
             let OldTable { name, is_readable, is_changed } =
                 self.inspect_table(oid, successor.map(|(table, _)| table), confirmed).await?;
             // Keep polling the old table only if it still exists, has a successor, can be read like that successor, and

@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{self, sleep_until};
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::error::PUBLICATION_CHANGED;
+use waljet_pipeline::error::{PUBLICATION_CHANGED, TABLES_CHANGED};
 use waljet_pipeline::{FailureLog, SnapshotAtLsn, Visible, next_aligned_tick};
 
 use crate::connect::control_connection::ControlConnection;
@@ -291,7 +291,7 @@ impl PublicationWatcher {
                     .send_if_modified(|verification| std::mem::replace(&mut verification.verified_lsn, to) != to);
             }
             SampleComparison::Broken => {
-                if let Some(fault) = &fault {
+                if let Some(fault) = fault.as_ref().filter(|fault| fault.code != TABLES_CHANGED) {
                     tracing::error!(
                         code = fault.code.name(),
                         error = fault.summary(),
@@ -332,7 +332,7 @@ impl PublicationWatcher {
                 format!("publication {:?} was changed, so the relay reconnects to check it", self.options.publication);
             Fault::acting(PUBLICATION_CHANGED, Action::Retry, what)
         };
-        let fault = fault.map_or_else(changed, |fault| Fault { action: Action::Retry, ..fault });
+        let fault = fault.map_or_else(changed, until_corrected);
         // If the channel already contains a fault, that is enough.
         let _ = self.end.try_send(fault.retry_within(RECHECK_INTERVAL));
     }
@@ -414,6 +414,11 @@ pub(crate) async fn release_at_shutdown(
             }
         };
     }
+}
+
+/// Lets a running relay retry until a fault of the publication is corrected.
+pub(crate) fn until_corrected(fault: Fault) -> Fault {
+    if fault.code == TABLES_CHANGED { fault } else { Fault { action: Action::Retry, ..fault } }
 }
 
 /// Logs between which positions rows may be missing.

@@ -5,8 +5,13 @@
 //! columns of that time. A rename does not change the OID of a relation. So a relation with the OID of an outbox table
 //! belongs to it, whatever its name was. A relation that had the name of an outbox table belongs to it as well: a
 //! migration may have replaced the table by a new one.
+//!
+//! A relation whose name matches a pattern is never passed over unseen. If the relay does not know it, the source stops,
+//! so that the relay can decide on the table. If the table no longer exists, its rows are events.
 
 mod columns;
+
+use std::collections::HashSet;
 
 use waljet_event::Lsn;
 use waljet_fault::Fault;
@@ -18,7 +23,9 @@ pub(crate) use self::columns::Attribute;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, if_present, text};
 use crate::error;
-use crate::options::{SourceOptions, SourceTable};
+use crate::installation::patterns;
+use crate::options::{SourceOptions, SourceTable, TableName};
+use crate::setup::publication::tables_changed;
 use crate::source::replication::final_rows::RowKey;
 use crate::sql::quote_literal;
 
@@ -28,6 +35,11 @@ pub(crate) struct Relations {
     /// The end of the WAL before the catalog was read. Later renames are not known.
     at: Lsn,
     tables: Vec<OutboxRelation>,
+    patterns: Vec<TableName>,
+    /// The tables that match a pattern now.
+    matching: HashSet<Oid>,
+    /// The names of the tables that the relay leaves out, and the OIDs of those that match a pattern.
+    unread: (HashSet<TableName>, HashSet<Oid>),
 }
 
 /// One outbox table.
@@ -43,6 +55,8 @@ struct OutboxRelation {
     oid: Option<Oid>,
     /// Whether only the WAL still has the table. A later table with its name is another one.
     is_dropped: bool,
+    /// Whether a pattern has matched it.
+    is_matched: bool,
     /// The partitions of the table. Rows may be sent under their names.
     partitions: Vec<Oid>,
     /// How the publication reports a row that an `UPDATE` moves to another partition.
@@ -61,7 +75,7 @@ impl Relations {
     /// Reads the catalog, without locks.
     pub(crate) async fn read(control: &ControlConnection, options: &SourceOptions) -> Result<Self, Fault> {
         let mut tables: Vec<OutboxRelation> = options.tables.iter().map(OutboxRelation::named).collect();
-        if tables.is_empty() {
+        if tables.is_empty() && options.patterns.is_empty() {
             return Ok(Self::default());
         }
         // Read the position first. Each later statement has a newer snapshot.
@@ -120,7 +134,24 @@ impl Relations {
             is_dropped: true,
             ..OutboxRelation::named(table)
         }));
-        Ok(Self { at, tables })
+        for (relation, table) in tables.iter_mut().zip(&options.tables) {
+            // Another table under the same name is a new one.
+            if let Some(oid) = options.patterns.matched.get(&table.name) {
+                if relation.oid != Some(*oid) {
+                    return Err(tables_changed(&format!("table {} was dropped or renamed", table.name)));
+                }
+                relation.is_matched = true;
+            }
+        }
+        let names: HashSet<TableName> = options.changes.unread.iter().map(|(name, _)| name.clone()).collect();
+        let oids = names.iter().filter_map(|name| options.patterns.matched.get(name)).copied().collect();
+        Ok(Self {
+            at,
+            tables,
+            patterns: options.patterns.all.iter().map(|pattern| pattern.table.name.clone()).collect(),
+            matching: patterns::find_for(control, options).await?.into_iter().map(|(_, oid)| oid).collect(),
+            unread: (names, oids),
+        })
     }
 
     /// Gives each mapped column that was renamed since `before` its old name back, because the configuration of the
@@ -200,14 +231,16 @@ impl Relations {
         let is_newer = commit_lsn >= self.at;
         let by_oid = self.tables.iter().find(|table| table.oid == Some(relation.oid));
         if let Some(table) = by_oid.filter(|table| is_newer && table.name != name) {
-            return Err(renamed(&table.name, &name));
+            let changed = || tables_changed(&format!("table {} was renamed to {name}", table.name));
+            return Err(if table.is_matched { changed() } else { renamed(&table.name, &name) });
         }
         let partition = || self.tables.iter().find(|table| table.partitions.contains(&relation.oid));
-        let named = || self.tables.iter().find(|table| table.name == name && !table.is_dropped);
+        let named = || self.tables.iter().find(|table| table.name == name && !table.is_dropped && !table.is_matched);
         let outbox_table = by_oid.or_else(partition).or_else(named);
+        let is_former_match = outbox_table.is_none() && self.is_former_match(relation, is_newer)?;
         let mut layout = TableLayout {
             table: relation.oid,
-            outbox: outbox_table.map(|table| table.name.clone()),
+            outbox: outbox_table.map(|table| table.name.clone()).or(is_former_match.then_some(name)),
             moves: outbox_table.map_or(Moves::Never, |table| table.moves),
             columns,
             unclear: Vec::new(),
@@ -224,6 +257,22 @@ impl Relations {
             layout.unclear = columns::unclear(&layout, &table.attributes);
         }
         Ok(layout)
+    }
+
+    /// Returns whether a relation that the relay does not know has matched a pattern, and is gone or has left it.
+    /// Fails if it may still match.
+    fn is_former_match(&self, relation: &Relation, is_newer: bool) -> Result<bool, Fault> {
+        let text = String::from_utf8_lossy;
+        let name = TableName::new(text(relation.schema_name()), text(&relation.name));
+        let (unread_names, unread_oids) = &self.unread;
+        if unread_oids.contains(&relation.oid) {
+            return Ok(false);
+        }
+        let matches = patterns::may_match(&name) && self.patterns.iter().any(|pattern| pattern.matches(&name));
+        if self.matching.contains(&relation.oid) || matches && is_newer {
+            return Err(tables_changed(&format!("table {name} is new")));
+        }
+        Ok(matches && !unread_names.contains(&name))
     }
 }
 
@@ -256,7 +305,11 @@ mod tests {
             attributes: vec![Attribute { name: Some("id".into()), type_oid: Oid(25), generated: false }],
             ..OutboxRelation::default()
         };
-        Relations { at: AFTER, tables: vec![table("public.events", 1, &[]), table("app.log", 2, &[2, 3])] }
+        Relations {
+            at: AFTER,
+            tables: vec![table("public.events", 1, &[]), table("app.log", 2, &[2, 3])],
+            ..Relations::default()
+        }
     }
 
     /// Returns the outbox table that a relation belongs to.

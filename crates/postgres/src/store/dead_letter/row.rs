@@ -36,9 +36,10 @@ pub(super) const REFUSED: &str = "UPDATE waljet.dead_letter SET reason = $2, err
 pub(super) fn open(encoding: &str) -> String {
     let text = |column| format!("convert_to({column}, '{encoding}') AS {column}");
     format!(
-        "number, state, reason, {}, {}, coalesce(payload_bytes, 0) + coalesce(octet_length(headers), 0) AS size",
+        "number, state, reason, {}, {}, {}, coalesce(payload_bytes, 0) + coalesce(octet_length(headers), 0) AS size",
         text("aggregate_type"),
-        text("aggregate_id")
+        text("aggregate_id"),
+        text("context")
     )
 }
 
@@ -153,6 +154,7 @@ pub(super) fn open_letter(row: &Row) -> OpenDeadLetter {
     let key = RawEvent {
         aggregate_type: text(row, "aggregate_type"),
         aggregate_id: text(row, "aggregate_id"),
+        context: text(row, "context"),
         ..RawEvent::default()
     };
     OpenDeadLetter {

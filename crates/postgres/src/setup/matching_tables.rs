@@ -1,0 +1,85 @@
+//! Adds the tables that match a pattern to an existing publication, for `waljet init`.
+
+use waljet_fault::{Fault, hint};
+
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::row::text;
+use crate::error::PRIVILEGE;
+use crate::options::{SourceOptions, TableName};
+use crate::setup::publication::{Membership, Published};
+use crate::setup::slot;
+use crate::sql::{quote_ident, quote_literal};
+
+/// How many tables one statement adds. It locks each of them.
+const TABLES_PER_STATEMENT: usize = 100;
+
+/// Returns the matching tables that the publication lacks, and that can be added without harm.
+async fn addable<'a>(
+    control: &ControlConnection,
+    source: &'a SourceOptions,
+    published: &'a Published,
+) -> Result<Vec<&'a TableName>, Fault> {
+    let is_addable = |state: &Membership, name: &TableName| {
+        source.patterns.matched.contains_key(name)
+            && state.published_as.is_none()
+            && state.without_exception.is_none()
+            && state.table_fault(name).is_none()
+            && !state.would_reject_updates
+    };
+    let tables = published.of(source).filter(|(state, table)| is_addable(state, &table.name));
+    let tables: Vec<&TableName> = tables.map(|(_, table)| &table.name).collect();
+    if tables.is_empty() || slot::read(control, &source.slot).await?.is_none() {
+        return Ok(tables);
+    }
+    // The slot lacks their earlier rows, and only a checkpoint lets the relay notice that.
+    let sql = format!("SELECT 1 FROM waljet.checkpoint WHERE slot = {}", quote_literal(&source.slot));
+    let has_checkpoint = control.has_had_rows("checkpoint").await?
+        && control.value_as_owner("look for the checkpoint", &["checkpoint"], &sql).await?.is_some();
+    Ok(if has_checkpoint { tables } else { Vec::new() })
+}
+
+fn statement(publication: &str, tables: &[&TableName]) -> String {
+    let names: Vec<String> = tables.iter().map(|table| table.quoted()).collect();
+    format!("ALTER PUBLICATION {} ADD TABLE {};", quote_ident(publication), names.join(", "))
+}
+
+/// Returns what would still be wrong with the publication after [`add`].
+pub(crate) async fn fault(
+    control: &ControlConnection,
+    source: &SourceOptions,
+    published: &Published,
+) -> Result<Option<Fault>, Fault> {
+    let (publication, tables) = (&source.publication, addable(control, source, published).await?);
+    if tables.is_empty() {
+        return Ok(published.fault(source));
+    }
+    let sql = format!(
+        "SELECT format('publication %I', pubname) AS object FROM pg_publication \
+         WHERE pubname = {} AND NOT pg_has_role(pubowner, 'USAGE') \
+         UNION ALL SELECT format('table %s.%s', schema, name) FROM {} listed JOIN pg_class c USING (oid) \
+         WHERE NOT pg_has_role(relowner, 'USAGE') LIMIT 1",
+        quote_literal(publication),
+        TableName::listed(tables.iter().copied())
+    );
+    if let Some(row) = control.rows("check who may change the publication", &sql).await?.first() {
+        let (role, object) = (source.connect.user(), text(row, "object"));
+        let what = format!("role {role:?} may not add tables to publication {publication:?}: it does not own {object}");
+        let hint = hint!("run this as the owner of both, then repeat the command: {}", statement(publication, &tables));
+        return Ok(Some(Fault::new(PRIVILEGE, what).hint(hint)));
+    }
+    let mut others = published.of(source).filter(|(_, table)| !tables.contains(&&table.name));
+    Ok(others.find_map(|(state, table)| state.fault(publication, &table.name)))
+}
+
+/// Adds the tables, and returns whether there were any.
+pub(crate) async fn add(
+    control: &ControlConnection,
+    source: &SourceOptions,
+    published: &Published,
+) -> Result<bool, Fault> {
+    let tables = addable(control, source, published).await?;
+    for tables in tables.chunks(TABLES_PER_STATEMENT) {
+        control.rows("add tables to the publication", &statement(&source.publication, tables)).await?;
+    }
+    Ok(!tables.is_empty())
+}
