@@ -9,6 +9,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, timezone
+from email.header import Header, decode_header
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
@@ -235,7 +236,9 @@ RELAYS = {
 
 
 def normalized(value: Any) -> Any:
-    """Replaces times by instants."""
+    """Replaces times by instants, and decodes the bytes that nats-py returns for a header that is not ASCII."""
+    if isinstance(value, Header):
+        return decode_header(value)[0][0].decode()
     if isinstance(value, dict):
         return {name: normalized(member) for name, member in value.items()}
     with contextlib.suppress(TypeError, ValueError):
