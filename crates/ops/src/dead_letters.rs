@@ -77,6 +77,9 @@ pub struct Summary {
     pub reason: String,
     pub error: String,
     pub id: Option<String>,
+    /// The outbox table, if the relay has several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub table: Option<String>,
     pub aggregate_type: Option<String>,
     pub aggregate_id: Option<String>,
     pub event_type: Option<String>,

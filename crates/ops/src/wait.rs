@@ -136,6 +136,7 @@ impl Parts<'_> {
     async fn round(&mut self, poller: &mut Poller) -> Result<(Ends, Vec<Unfinished>), WaitError> {
         let Self { relay, consumers, targets } = self;
         let began = Instant::now();
+        poller.until_finished(async || Box::pin(relay.waiting_tables()).await).await?;
         poller.until_finished(async || Box::pin(relay.due_timers(began)).await).await?;
 
         // The watermark is taken once, at the first successful poll. `end` becomes the stream's last sequence.

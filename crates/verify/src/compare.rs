@@ -174,7 +174,7 @@ impl GroupComparison<'_> {
             let change = metadata.and_then(|(expected, found)| self.report.metadata.compare(expected, found));
             let change = change.filter(|_| self.limits.requires_same_metadata);
             if let Some(detail) = difference.map(|part| format!("has {part} than its row")).or(change) {
-                self.report.add(Difference::Changed, &row.id, message.sequence, || detail);
+                self.report.add_of(Difference::Changed, row, message.sequence, || detail);
             }
         }
         // If both have the same content, use the row's result: only the row is sure to know the schema's version.
@@ -223,7 +223,7 @@ impl GroupComparison<'_> {
             } else {
                 self.report.overdue += 1;
                 let detail = || format!("has waited for the relay since {}", time_text(Timestamp(committed)));
-                self.report.add(Difference::Missing, &row.id, None, detail);
+                self.report.add_of(Difference::Missing, row, None, detail);
             }
         } else if self.limits.expired.is_some_and(|limit| row.time.is_none_or(|written| written <= limit))
             || self.limits.cleaned_up.zip(row.time).is_some_and(|(limit, written)| written <= limit)

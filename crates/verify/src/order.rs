@@ -30,7 +30,7 @@ impl Order {
                 && is_earlier(&event, before)
             {
                 let detail = || format!("is stored after the later event {}", before.id);
-                report.add(Difference::Reordered, &event.id, Some(key as i64), detail);
+                report.add_of(Difference::Reordered, &event, Some(key as i64), detail);
             }
             previous = Some((key, event));
             Ok(())

@@ -155,6 +155,9 @@ pub struct EventDifference {
     pub kind: &'static str,
     /// The id of the event.
     pub id: String,
+    /// The table of the event's row, if there are several tables.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub table: Option<String>,
     /// The sequence of the message, or the line of the file.
     pub sequence: Option<i64>,
     /// What differs.
@@ -190,16 +193,40 @@ impl VerifyReport {
 
     /// Counts a difference, and lists it unless the limit is reached.
     pub(super) fn add(&mut self, kind: Difference, id: &str, sequence: Option<i64>, detail: impl FnOnce() -> String) {
+        self.add_in(None, kind, id, sequence, detail);
+    }
+
+    /// Like [`add`](Self::add), for an event whose row is known.
+    pub(super) fn add_of(
+        &mut self,
+        kind: Difference,
+        row: &SortEntry,
+        sequence: Option<i64>,
+        detail: impl FnOnce() -> String,
+    ) {
+        self.add_in(Some(row.table), kind, &row.id, sequence, detail);
+    }
+
+    fn add_in(
+        &mut self,
+        table: Option<u32>,
+        kind: Difference,
+        id: &str,
+        sequence: Option<i64>,
+        detail: impl FnOnce() -> String,
+    ) {
         let (count, listed) = &mut self.found[kind as usize];
         *count += 1;
         if *count <= self.limit {
-            listed.push(EventDifference { kind: kind.name(), id: id.to_owned(), sequence, detail: detail() });
+            let table =
+                table.filter(|_| self.tables.len() > 1).and_then(|index| self.tables.get(index as usize)).cloned();
+            listed.push(EventDifference { kind: kind.name(), id: id.to_owned(), table, sequence, detail: detail() });
         }
     }
 
     /// Adds a row that has no message, and no reason for that.
     pub(super) fn add_missing(&mut self, row: &SortEntry) {
-        self.add(Difference::Missing, &row.id, None, || match row.time {
+        self.add_of(Difference::Missing, row, None, || match row.time {
             Some(written) => format!("its row was written at {}", time_text(Timestamp(written))),
             None => "has a row, but no message".to_owned(),
         });
@@ -263,7 +290,11 @@ impl VerifyReport {
 
     /// Returns what was compared and found, as lines with a name and a value.
     pub fn summary(&self) -> Vec<(&'static str, String)> {
-        let tables = if self.tables.is_empty() { "no table".to_owned() } else { self.tables.join(", ") };
+        let tables = match self.tables.len() {
+            0 => "no table".to_owned(),
+            1..=5 => self.tables.join(", "),
+            many => counted(many as u64, "table"),
+        };
         let span = match (self.first_row_at, self.last_row_at) {
             (Some(first), Some(last)) => format!("rows written from {} to {}", time_text(first), time_text(last)),
             _ => {

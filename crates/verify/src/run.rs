@@ -94,6 +94,9 @@ async fn read_and_compare(
     let against = if is_configured_stream && is_set_up(config).await? { Against::Own } else { against };
     let mut report = VerifyReport::default();
     report.tables = config.tables().map(|(_, name)| name.to_string()).collect();
+    if let Some(fault) = waljet_relay::coverage::first_waiting(config, &config.source.changes) {
+        report.doubts.push(waljet_fault::hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
+    }
     report.schemas = schemas.as_ref().map(|_| SchemaCounts::default());
     report.since = options.since;
     report.until = options.until.unwrap_or(began);

@@ -170,6 +170,7 @@ impl DeadLetters<'_> {
                 letter.error.clone()
             },
             id: field("id", &event.id),
+            table: event.table(),
             aggregate_type: field("aggregate_type", &event.aggregate_type),
             aggregate_id: field("aggregate_id", &event.aggregate_id),
             event_type: field("event_type", &event.event_type),

@@ -19,7 +19,7 @@ use waljet_postgres::{PolledDatabase, SharedControlConnection, SqlSession, check
 use waljet_relay::checkpoint::RelayCheckpointStore;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::source::is_read;
-use waljet_relay::{CheckpointStore, RelayOptions};
+use waljet_relay::{CheckpointStore, RelayOptions, coverage};
 
 use super::report::Unfinished;
 use crate::dev_locks::HeldLocks;
@@ -60,6 +60,22 @@ impl<'a> RelayProgress<'a> {
 
     pub(super) fn stream_name(&self) -> &str {
         &self.options.stream.stream
+    }
+
+    /// Reports an outbox table that the relay has not begun to publish. The checkpoint says nothing about its rows.
+    pub(super) async fn waiting_tables(&self) -> Result<Vec<Unfinished>, Fault> {
+        let first = |options: &RelayOptions| {
+            let changes = &options.source.changes;
+            if let Some(Fault { message, advice, .. }) = coverage::first_waiting(options, changes) {
+                return Some(Unfinished { hint: advice, ..Unfinished::waiting(SystemPart::Outbox, "", message) });
+            }
+            let what = format!("the relay has not begun to publish table {}", changes.pending.first()?.0);
+            Some(Unfinished::waiting(SystemPart::Outbox, "", what))
+        };
+        if first(self.options).is_none() {
+            return Ok(Vec::new());
+        }
+        Ok(first(&coverage::narrow(self.options).await?).into_iter().collect())
     }
 
     /// Reports the timers that were due at `moment`, and have not fired. Ignores those that `waljet copy` has paused.

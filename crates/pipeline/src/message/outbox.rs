@@ -141,6 +141,12 @@ impl<T: AsRef<[u8]>> RawEvent<T> {
         Some(OrderingKey::of(&aggregate_type, &text(&self.aggregate_id)?).within(self.key_scope().as_deref()))
     }
 
+    /// Returns the event's table, if the relay has several sources of events.
+    #[must_use]
+    pub fn table(&self) -> Option<String> {
+        Context::parse(self.context.as_ref()?.as_ref())?.table.filter(|table| !table.starts_with("message:"))
+    }
+
     /// Returns the table if it is a part of the ordering key, because it matches a pattern.
     #[must_use]
     pub fn key_scope(&self) -> Option<String> {

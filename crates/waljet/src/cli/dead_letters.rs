@@ -140,12 +140,16 @@ fn format_list(letters: &[Summary], owner: DeadLetterOwner<'_>) -> String {
             },
             // The date and the time, to the second.
             summary.set_aside_at.chars().take(19).collect(),
-            format!("{}/{}", text(&summary.aggregate_type), text(&summary.aggregate_id)),
+            format!("{}/{}{}", text(&summary.aggregate_type), text(&summary.aggregate_id), in_table(summary)),
             text(&summary.event_type),
             text(&summary.id),
             value_text(&summary.payload_bytes.map(human_bytes)),
         ]
     })
+}
+
+fn in_table(summary: &Summary) -> String {
+    summary.table.as_ref().map(|table| format!(" in {table}")).unwrap_or_default()
 }
 
 /// Truncates a value for a table cell, because values from outbox rows can be long.
@@ -166,7 +170,7 @@ fn format_details(ExplainedDeadLetter { details, columns, hint, .. }: &Explained
     let mut rows = vec![
         (title, format!("{}, {}", summary.letter, value_text(&summary.state))),
         ("reason", format!("{} [{}]", summary.error, summary.reason)),
-        ("event", format!("{kind} of {aggregate_type}/{aggregate_id}, id {id}")),
+        ("event", format!("{kind} of {aggregate_type}/{aggregate_id}{}, id {id}", in_table(summary))),
         ("tenant", value_text(&summary.tenant_id)),
         ("committed", format!("{}, at {}", summary.commit_time, summary.position)),
         ("since", format!("{}, attempts {}", summary.set_aside_at, summary.attempts)),

@@ -83,8 +83,9 @@ fn text(report: &VerifyReport) -> String {
     let mut text = labelled_lines(report.summary().into_iter().filter(|(_, value)| !value.is_empty()));
     let listed = report.listed();
     if !listed.is_empty() {
-        let row = |EventDifference { kind, id, sequence, detail }: &&EventDifference| {
-            [(*kind).to_owned(), id.clone(), value_text(sequence), detail.clone()]
+        let row = |EventDifference { kind, id, table, sequence, detail }: &&EventDifference| {
+            let table = table.as_ref().map(|table| format!(" (table {table})")).unwrap_or_default();
+            [(*kind).to_owned(), id.clone(), value_text(sequence), format!("{detail}{table}")]
         };
         text = format!("{text}\n{}", table_of(["difference", "event", "at", ""], &listed, row));
     }
