@@ -19,6 +19,9 @@ from nats.js.api import RawStreamMsg
 from .process import PATIENCE, Process, wait_for, without_relay
 from .servers import Nats, Postgres, program, temporary_folder
 
+# The subject, the headers and the JSON body.
+Message = tuple[str, dict[str, str], Any]
+
 STREAM = "ORDERS"
 TABLE = """CREATE TABLE outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), subject text NOT NULL,
     aggregate_id text NOT NULL, payload jsonb NOT NULL, created_at timestamptz NOT NULL DEFAULT now(),
@@ -52,14 +55,25 @@ class Team:
         self._database_url, self._nats_url = postgres.url(), broker.url
         self._database = cleanup.enter_context(psycopg.connect(self._database_url, autocommit=True))
         self.sql(TABLE)
+        self.add_stream(STREAM, "orders.>")
 
-        async def add_stream() -> None:
+    def add_stream(self, name: str, subjects: str) -> None:
+        async def add() -> None:
             async with await nats.connect(self._nats_url) as client:
                 # The broker must not hide an event that is published twice.
                 jetstream = client.jetstream(timeout=PATIENCE)
-                await jetstream.add_stream(name=STREAM, subjects=["orders.>"], duplicate_window=0.1)
+                await jetstream.add_stream(name=name, subjects=[subjects], duplicate_window=0.1)
 
-        asyncio.run(add_stream())
+        asyncio.run(add())
+
+    def publish(self, messages: list[Message]) -> None:
+        async def publish() -> None:
+            async with await nats.connect(self._nats_url) as client:
+                jetstream = client.jetstream(timeout=PATIENCE)
+                for subject, headers, body in messages:
+                    await jetstream.publish(subject, json.dumps(body).encode(), headers=dict(headers))
+
+        asyncio.run(publish())
 
     def sql(self, statements: str) -> list[tuple[Any, ...]]:
         cursor = self._database.execute(statements.encode())
@@ -127,12 +141,12 @@ class Team:
         query = f"SELECT FROM pg_replication_slots WHERE active = {active} AND NOT temporary"
         wait_for(f"a slot with active = {active}", lambda: self.sql(f"SELECT EXISTS ({query})")[0][0])
 
-    def messages(self) -> list[RawStreamMsg]:
+    def messages(self, stream: str = STREAM) -> list[RawStreamMsg]:
         async def read() -> list[RawStreamMsg]:
             async with await nats.connect(self._nats_url) as client:
                 jetstream = client.jetstream(timeout=PATIENCE)
-                last = (await jetstream.stream_info(STREAM)).state.last_seq
-                return [await jetstream.get_msg(STREAM, sequence) for sequence in range(1, last + 1)]
+                last = (await jetstream.stream_info(stream)).state.last_seq
+                return [await jetstream.get_msg(stream, sequence) for sequence in range(1, last + 1)]
 
         return asyncio.run(read())
 

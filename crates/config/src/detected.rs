@@ -34,26 +34,45 @@ pub fn table_text(table: &TableName) -> String {
 /// Returns the `[postgres]` and `[nats]` keys that the file or a flag sets. The value is `None` if it has a secret.
 #[must_use]
 pub fn server_settings(values: &Effective) -> Vec<(String, Option<serde_json::Value>)> {
+    let without_list = |json| match json {
+        serde_json::Value::Array(mut items) if items.len() == 1 => items.remove(0),
+        json => json,
+    };
+    let is_server_key = |path: &str| matches!(path.split_once('.'), Some(("postgres" | "nats", _)));
+    let settings = file_settings(values).into_iter().filter(|(path, _)| is_server_key(path));
+    settings.map(|(path, json)| (path, json.map(without_list))).collect()
+}
+
+/// Like [`server_settings`], but for all keys.
+#[must_use]
+pub fn file_settings(values: &Effective) -> Vec<(String, Option<serde_json::Value>)> {
     let mut settings = Vec::new();
     for ResolvedKey { path, value, origin, secret_file } in &values.entries {
-        let is_from_file_or_flag = matches!(origin, ValueOrigin::File { .. } | ValueOrigin::Flag(_));
-        let is_server_key = matches!(path.split_once('.'), Some(("postgres" | "nats", _)));
-        if !is_from_file_or_flag || !is_server_key {
+        if !matches!(origin, ValueOrigin::File { .. } | ValueOrigin::Flag(_)) {
             continue;
         }
         if let Some(file) = secret_file {
             settings.push((format!("{path}_file"), Some(serde_json::Value::from(file.as_str()))));
         } else if let Some(value) = value {
-            let json = match value.to_json() {
-                serde_json::Value::Array(mut items) if items.len() == 1 => items.remove(0),
-                json => json,
-            };
+            let json = value.to_json();
             // `to_json` replaces each secret with `HIDDEN`.
             let has_secret = json.to_string().contains(HIDDEN);
             settings.push((path.clone(), (!has_secret).then_some(json)));
         }
     }
     settings
+}
+
+/// Returns whether the configuration file sets a key.
+#[must_use]
+pub fn is_from_file(values: &Effective, path: &str) -> bool {
+    values.entry(path).is_some_and(|entry| matches!(entry.origin, ValueOrigin::File { .. }))
+}
+
+/// Returns the configured tables and patterns.
+#[must_use]
+pub fn configured_tables(values: &Effective) -> Vec<TableName> {
+    check::tables(values).into_iter().map(|(_, table)| table).collect()
 }
 
 /// Parses the sections of a configuration that shape messages, including overrides from the environment. The other

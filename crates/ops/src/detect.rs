@@ -1,6 +1,6 @@
 //! `waljet config detect`: generates a configuration for an existing outbox table and stream. It changes nothing.
 //!
-//! This file queries the servers. `plan` makes a first guess, using `columns` and `subjects`. `messages` samples the
+//! This file runs the steps. `tables` samples the outbox, and `placement` decides which relay publishes it. `plan` makes a first guess, using `columns` and `subjects`. `messages` samples the
 //! streams, `pairing` matches those messages to their rows, and `learn` corrects the guess from the pairs. `setting`
 //! writes the result as TOML, `compare` tests it against the pairs, and `summary` and `preview` report the outcome.
 //!
@@ -15,41 +15,43 @@ pub(crate) mod mark;
 mod messages;
 mod names;
 mod next_steps;
+mod other_streams;
 mod pairing;
+mod placement;
 pub(crate) mod plan;
 mod preview;
 mod secrets;
 pub(crate) mod setting;
 mod subjects;
 mod summary;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod time_zone;
 mod values;
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use serde_json::Value;
-use waljet_config::Effective;
-use waljet_config::detected::{read_back, server_settings, table_text};
-use waljet_config::error::CONFIG_MISSING;
+use waljet_config::detected::{is_from_file, read_back, server_settings};
+use waljet_config::{Config, Effective};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_option};
-use waljet_jetstream::existing_streams;
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_jetstream::{ExistingStream, existing_streams};
 use waljet_job::{Failure, Job, halt};
-use waljet_postgres::error::{COLUMN_MISSING, TABLE_MISSING};
 use waljet_postgres::existing_slot::{self, Configured};
 use waljet_postgres::installation::Installation;
 use waljet_postgres::time_zone::default_zone;
-use waljet_postgres::{
-    ConnectOptions, SampledColumn, SourceOptions, TableName, TableSample, event_tables, outbox_tables,
-};
-use waljet_relay::{RelayOptions, observe};
+use waljet_postgres::{ConnectOptions, SampledColumn, SourceOptions, TableName, TableSample};
+use waljet_relay::{RelayOptions, observe, patterns};
 
-use self::columns::Essentials;
 pub(crate) use self::compare::MessageComparison;
 use self::messages::StreamSample;
 use self::next_steps::{Handover, Slots};
-use self::pairing::{Candidates, Pairing};
+use self::pairing::{Candidates, Pairing, Pairs};
+use self::placement::{Placement, Relays};
 use self::plan::ConfigPlan;
 pub(crate) use self::preview::Preview;
 pub(crate) use self::setting::Setting;
@@ -72,43 +74,80 @@ pub struct Detected {
     pub comparison: MessageComparison,
 }
 
-/// Detects the configuration for these tables, or for the only outbox if none is named.
-pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, OperationOutcome<Detected>> {
+/// Detects the configuration for these tables, or for the only outbox if none is named. `stream` chooses one of several
+/// streams to which the present relay publishes.
+pub fn detect<'a>(
+    choice: &'a Choice,
+    named: &'a [TableName],
+    stream: Option<&'a str>,
+) -> Job<'a, OperationOutcome<Detected>> {
     Box::pin(async move {
         // `given` tells which settings the user has specified. `relay` also has the defaults.
         let given = waljet_config::read(&choice.inputs).0;
-        let relay = &choice.config.relay;
-        let tables = Box::pin(sample(&relay.source.connect, named)).await?;
+        let (relay, connect) = (&choice.config.relay, &choice.config.relay.source.connect);
+        let mut tables = Box::pin(tables::sample(connect, named)).await?;
+        let relays = Relays::read(relay).await;
+        let kept = relays.take_kept(&given, &mut tables);
+        let has_new_table = tables.iter().any(|table| relays.lack(table));
         let (mut streams, nats_failure) = match existing_streams(&relay.nats).await {
             Ok(streams) => (streams, None),
+            Err(fault) if stream.is_some() => return Err(fault.into()),
             Err(fault) => (Vec::new(), Some(fault.summary())),
         };
-        streams.retain(|stream| !given.is_given("nats.stream") || stream.name == relay.stream.stream);
-        let mut guess = ConfigPlan::guess(&tables, &streams);
+        // The stream in the file of a running relay need not be that of another table.
+        let is_restricted = stream.is_none()
+            && given.is_given("nats.stream")
+            && !(has_new_table && is_from_file(&given, "nats.stream"));
+        streams.retain(|stream| !is_restricted || stream.name == relay.stream.stream);
+        let chosen = stream.map(|name| find_stream(&streams, name)).transpose()?;
+        let mut guess = ConfigPlan::guess_for(&tables, &streams, chosen);
         // A stream that the user has specified is the right one, even if no column contains its subjects.
-        guess.stream = guess.stream.or(streams.first().filter(|_| given.is_given("nats.stream")));
+        let configured = streams.iter().find(|stream| stream.name == relay.stream.stream);
+        guess.stream = guess.stream.or(configured.filter(|_| is_restricted || has_new_table));
 
-        // Learn from the stream's messages. Then parse the resulting TOML, and test that configuration against them.
+        // Pair the streams' messages with rows, and choose the relay.
         let redaction = Redaction::of(&choice.config);
         let samples = Box::pin(messages::read(&relay.nats, &streams, &guess)).await;
-        let pairing = Box::pin(pair(&relay.source.connect, &guess, &samples, &redaction)).await;
+        let (mut pairing, elsewhere) = Box::pin(pair(connect, &guess, (&streams, &samples), chosen, &redaction)).await;
+        let target = pairing.stream.or(guess.stream).map(|stream| stream.name.as_str());
+        let other_streams = Vec::from_iter(elsewhere.streams.iter().copied().filter(|name| Some(*name) != target));
+        let placement = relays.place(&tables, target, chosen.is_some() && !other_streams.is_empty());
+        guess.kept = kept.filter(|_| placement == Placement::Existing);
+        if placement == Placement::Existing && guess.kept.is_none() {
+            relays.require_own_tables(&tables)?;
+        }
+
+        // Learn from the pairs. Then parse the resulting TOML, and test that configuration against them.
         let (mut plan, warnings) = learned_plan(&guess, &pairing, &samples, &redaction);
-        Box::pin(add_time_zones(&relay.source.connect, &mut plan, &pairing)).await?;
-        let mut settings = plan.settings();
-        let mut detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
-        // An existing stream is shared with the present relay. `read_back` parses only the settings that shape the
-        // messages, so set `publisher.shared` here.
-        detected.relay.lane.shared = plan.stream.is_some();
+        Box::pin(add_time_zones(connect, &mut plan, &pairing)).await?;
+        if chosen.is_some() {
+            let without_rules = parsed(&plan)?;
+            other_streams::add_rules(&mut plan, &without_rules, (&pairing.tables, &elsewhere.pairs), &streams)?;
+            pairing.tables.extend(elsewhere.pairs.into_iter().filter(|pairs| !pairs.messages.is_empty()));
+        }
+        let (mut settings, detected) = (plan.settings(), parsed(&plan)?);
         let (samples, failure) = (&samples, nats_failure.as_deref());
         let evidence = Evidence { samples, pairing: &pairing, guess: &guess, plan: &plan, config: &detected, failure };
         let (comparison, mut lines) = evidence.summary()?;
         lines.extend(warnings);
 
         // Add the settings for the servers and the slot, and find out what the switch from the present relay needs.
-        add_servers(&mut settings, &given);
+        let mut servers = Vec::from_iter(server_settings(&given).into_iter().map(Setting::copied));
+        servers.retain(|setting| setting.key != "nats.stream" || is_restricted || plan.stream.is_none());
+        if placement == Placement::Separate {
+            servers.extend(relays.settings_of_separate(&tables, plan.stream, &streams));
+        }
+        for setting in servers {
+            settings.retain(|earlier| earlier.key != setting.key);
+            settings.push(setting);
+        }
         let source = SourceOptions { tables: detected.relay.source.tables.clone(), ..relay.source.clone() };
-        let slots = Box::pin(add_slot(&mut settings, &source, &given)).await?;
-        let handover = Box::pin(Handover::inspect(&source.connect, &tables, named, slots)).await;
+        let slots = Box::pin(add_slot(&mut settings, &source, &given, (&relays, placement))).await?;
+        let stream_option = stream.map(|name| format!(" {}", shell_option("--stream", name))).unwrap_or_default();
+        let options = tables::options(named) + &stream_option;
+        let moving =
+            Vec::from_iter(tables.iter().filter(|table| placement != Placement::Existing || relays.lack(table)));
+        let handover = Box::pin(Handover::inspect(connect, &moving, options, placement, slots)).await;
         if nats_failure.is_some() {
             let doubt = "NATS could not be queried. If you have a stream, set NATS_URL and repeat the detection.";
             settings.push(Setting::new("nats.stream", Value::Null).doubt(doubt));
@@ -130,10 +169,20 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
             lines.push(format!("note: {}", plan::order_and_speed(existing, detected.relay.lane.has_keys)));
         }
 
-        // Do not suggest `verify` for a stream that removes consumed messages: it would report them all as missing.
-        let verifiable = plan.stream.filter(|stream| !stream.removes_consumed);
-        let next = handover.next_steps(verifiable.map(|stream| stream.name.as_str()));
-        let next = if comparison.identical < comparison.compared { as_comments(&next) } else { next };
+        let next = if chosen.is_none() && elsewhere.streams.len() > 1 {
+            lines.insert(1, format!("warning: your present relay publishes to the streams {:?}", elsewhere.streams));
+            steps_for_each_stream(named, &elsewhere.streams)
+        } else {
+            // Do not suggest `verify` for a stream that removes consumed messages: it would report them all as missing.
+            let verifiable = plan.stream.filter(|stream| !stream.removes_consumed);
+            let next = handover.next_steps(verifiable.map(|stream| stream.name.as_str()), &other_streams);
+            if comparison.identical < comparison.compared { as_comments(&next) } else { next }
+        };
+        if plan.kept.is_some() && comparison.identical < comparison.compared {
+            let note =
+                "note: the tables of a relay share its headers; for a separate relay, add --slot with a new name";
+            lines.push(note.to_owned());
+        }
         let tables: Vec<_> =
             tables.iter().map(|table| Preview::of(table, &detected, &redaction)).collect::<Result<_, _>>()?;
         lines.extend(tables.iter().flat_map(Preview::lines).chain(handover.lines()));
@@ -145,25 +194,69 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
     })
 }
 
-/// Reads the complete rows from which the sampled messages may have come, and pairs them with the messages.
+fn find_stream<'a>(streams: &'a [ExistingStream], name: &str) -> Result<&'a ExistingStream, Fault> {
+    streams.iter().find(|stream| stream.name == name).ok_or_else(|| {
+        let advice = "check nats.url; without --stream, the command lists the streams of your present relay";
+        halt(STREAM_MISSING, format!("there is no stream {name:?}")).hint(advice)
+    })
+}
+
+fn steps_for_each_stream(named: &[TableName], streams: &BTreeSet<&str>) -> Vec<Hint> {
+    let detect =
+        |name: &&str| command(format!("config detect{} {}", tables::options(named), shell_option("--stream", name)));
+    let comment = "# a relay has one stream, so do not use this configuration; generate one for each stream instead";
+    [Hint::from(comment)].into_iter().chain(streams.iter().map(detect)).collect()
+}
+
+/// Returns the configuration that the relay would make of a plan, with the sampled tables in place of a pattern.
+fn parsed(plan: &ConfigPlan<'_>) -> Result<Box<Config>, Failure> {
+    let mut config = Box::new(read_back(&setting::toml(&plan.settings())).map_err(Failure::usage)?);
+    // An existing stream is shared with the present relay. `read_back` parses only the settings that shape the
+    // messages, so set `publisher.shared` here.
+    config.relay.lane.shared = plan.stream.is_some();
+    let tables: Vec<_> = plan.tables.iter().flat_map(|table| table.sample.sampled_tables()).cloned().collect();
+    config.relay = patterns::with_tables(&config.relay, &tables);
+    Ok(config)
+}
+
+/// What the sample shows beyond one stream.
+struct Elsewhere<'a> {
+    /// All streams to which the present relay publishes.
+    streams: BTreeSet<&'a str>,
+    /// For each table, the pairs outside the chosen stream.
+    pairs: Vec<Pairs<'a>>,
+}
+
+/// Reads the complete rows from which the sampled messages may have come, and pairs them with the messages: those of
+/// the `chosen` stream, or else all.
 async fn pair<'a>(
     connect: &ConnectOptions,
     guess: &ConfigPlan<'_>,
-    samples: &'a [StreamSample<'a>],
+    (streams, samples): (&'a [ExistingStream], &'a [StreamSample<'a>]),
+    chosen: Option<&ExistingStream>,
     redaction: &Redaction,
-) -> Pairing<'a> {
-    let (candidates, mut rows) = (Candidates::new(samples, redaction), Vec::new());
+) -> (Pairing<'a>, Elsewhere<'a>) {
+    let (candidates, mut rows) = (Candidates::new(samples, redaction), Vec::<TableSample>::new());
     if !candidates.is_empty() {
         for table in &guess.tables {
             match table.sample.with_full_rows(connect, pairing::is_key, &candidates.keys()).await {
                 Ok(full) => rows.push(full),
                 Err(fault) => {
-                    return Pairing::failed(format!("the rows could not be read in full: {}", fault.summary()));
+                    let failed = Pairing::failed(format!("the rows could not be read in full: {}", fault.summary()));
+                    let streams = other_streams::names(guess, &failed, streams);
+                    return (failed, Elsewhere { streams, pairs: Vec::new() });
                 }
             }
         }
     }
-    candidates.pair(guess, &rows)
+    let all = candidates.pair(guess, &rows);
+    let streams = other_streams::names(guess, &all, streams);
+    let Some(chosen) = chosen else { return (all, Elsewhere { streams, pairs: Vec::new() }) };
+    // The user has said that this stream has originals, so other streams do not make its messages copies.
+    let sample = samples.iter().find(|sample| sample.stream.name == chosen.name);
+    let own = Candidates::new(sample.map(std::slice::from_ref).unwrap_or_default(), redaction).pair(guess, &rows);
+    let pairs = other_streams::pairs(guess, &all, &own, &chosen.name);
+    (own, Elsewhere { streams, pairs })
 }
 
 /// Corrects the guess from the pairs, or else from Debezium's messages. Returns the plan, and notes and warnings.
@@ -228,65 +321,29 @@ fn as_comments(steps: &[Hint]) -> Vec<Hint> {
     ["# if you accept these differences:".into()].into_iter().chain(steps.iter().map(comment)).collect()
 }
 
-/// Samples the named tables, or else the only table that looks like an outbox. Fails without an id or a payload column.
-async fn sample(connect: &ConnectOptions, named: &[TableName]) -> Result<Vec<TableSample>, Fault> {
-    let names = if named.is_empty() { outbox_tables(connect).await? } else { named.to_vec() };
-    if named.is_empty() && names.len() != 1 {
-        let what = if names.is_empty() { "no table looks" } else { "several tables look" };
-        let what = format!("{what} like an outbox in {}", connect.describe());
-        let candidates = if names.is_empty() { event_tables(connect).await? } else { names };
-        return Err(with_candidates(halt(CONFIG_MISSING, what), &candidates));
-    }
-    let mut tables: Vec<TableSample> = Vec::new();
-    for name in &names {
-        let mut table = TableSample::without_rows(connect, name).await?;
-        if table.columns.is_empty() {
-            let what = format!("there is no table {name} in {}", connect.describe());
-            return Err(with_candidates(halt(TABLE_MISSING, what), &event_tables(connect).await?));
-        }
-        table.read_rows(connect).await?;
-        let Essentials { id, payload } = Essentials::of(&table);
-        if id.is_none() || payload.is_none() {
-            let part = if id.is_none() { "a unique id" } else { "a payload" };
-            let hint = "add such a column, write [outbox.columns] yourself, or specify another table with --table";
-            return Err(halt(COLUMN_MISSING, format!("no column of {name} looks like {part}")).hint(hint));
-        }
-        if tables.iter().all(|earlier| earlier.name != *name) {
-            tables.push(table);
-        }
-    }
-    Ok(tables)
-}
-
-fn with_candidates(mut fault: Fault, candidates: &[TableName]) -> Fault {
-    let names: Vec<_> = candidates.iter().map(table_text).collect();
-    let detect = |name: &str| command(format!("config detect {}", shell_option("--table", name)));
-    let Some(first) = names.first() else {
-        return fault.hint(hint!("specify your table with {}, or create one with {}", detect("NAME"), command("init")));
-    };
-    fault.message = format!("{}; candidates: {}", fault.message, names.join(", "));
-    fault.hint(hint!("specify each of your outbox tables with --table, as in: {}", detect(first)))
-}
-
-/// Keeps the server settings of the current file. Environment variables are not copied: they differ between machines.
-fn add_servers(settings: &mut Vec<Setting>, given: &Effective) {
-    for (key, value) in server_settings(given) {
-        let doubt = format!("{key} contains a secret, and is left out. Set it again, here or in the environment.");
-        settings.retain(|detected| detected.key != key);
-        settings.push(Setting::new(key, value.clone()).doubt_if(value.is_none(), doubt));
-    }
-}
-
 /// Adds the publication of the configured slot, if that slot exists. Other slots are only suggested, because reading a
 /// slot consumes changes that its owner then never gets.
-async fn add_slot(settings: &mut Vec<Setting>, source: &SourceOptions, given: &Effective) -> Result<Slots, Fault> {
-    let is_named = given.is_given("postgres.slot");
+async fn add_slot(
+    settings: &mut Vec<Setting>,
+    source: &SourceOptions,
+    given: &Effective,
+    (relays, placement): (&Relays<'_>, Placement),
+) -> Result<Slots, Fault> {
+    let is_named = match placement {
+        Placement::Existing => return Ok(Slots::Others(Vec::new())),
+        // The slot in the file is that of another relay.
+        Placement::Separate => given.is_given("postgres.slot") && !is_from_file(given, "postgres.slot"),
+        Placement::New => given.is_given("postgres.slot"),
+    };
     let Some(slot) = (if is_named { existing_slot::inspect(source).await? } else { None }) else {
         let mut add_doubt = |doubt: String| settings.push(Setting::new("postgres.slot", Value::Null).doubt(doubt));
-        if is_named {
+        if is_named && placement == Placement::New {
             add_doubt("This database has no usable slot of that name, and a new one has no earlier events.".to_owned());
         }
         let mut others = Installation::inspect(source).await?.usable_slots().await?;
+        // A relay that is set up but has not run yet can be recognized only by the name of its slot.
+        let is_sibling = |slot: &str| placement == Placement::Separate && slot.starts_with("waljet");
+        others.retain(|slot| !relays.have_slot(slot) && !is_sibling(slot));
         for slot in &others {
             add_doubt(format!(
                 "If slot {slot:?} belongs to your present relay, repeat the detection with --slot {slot}."
@@ -295,9 +352,13 @@ async fn add_slot(settings: &mut Vec<Setting>, source: &SourceOptions, given: &E
         others.retain(|slot| *slot != source.slot);
         return Ok(Slots::Others(others));
     };
+    // A slot that is taken over needs its own publication, and not that of a new relay.
+    let names_publication = given.is_given("postgres.publication")
+        && (placement == Placement::New || !is_from_file(given, "postgres.publication"));
+    settings.retain(|setting| setting.key != "postgres.publication" || names_publication);
     if let [first, others @ ..] = slot.others.as_slice()
         && slot.configured != Configured::Fits
-        && !given.is_given("postgres.publication")
+        && !names_publication
     {
         let doubt = "Several publications include the outbox. Specify the one that your present relay reads.";
         settings.push(Setting::new("postgres.publication", first.name.as_str()).doubt_if(!others.is_empty(), doubt));

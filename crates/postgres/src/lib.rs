@@ -47,7 +47,7 @@ pub use options::{
     Messages, Moment, Patterns, Pending, PolledTable, SourceOptions, SourceTable, TableChanges, TableName,
     TablePattern, Unread,
 };
-pub use outbox::candidates::{event_tables, outbox_tables};
+pub use outbox::candidates::{by_shape, event_tables, outbox_tables};
 pub use outbox::clean_up_lock::CleanUpLock;
 pub use outbox::limits::{AgeColumns, survey_tables};
 pub use outbox::lookup::RowLookup;

@@ -73,7 +73,12 @@ fn check_filters(values: &Effective, filters: &[String], faults: &mut Vec<Fault>
 fn check_templates(values: &Effective, sections: &[String], bounds: &SubjectSpace, faults: &mut Vec<Fault>) {
     let mut keys: Vec<String> = sections.iter().filter_map(|section| template_key(values, section)).collect();
     keys.extend(values.is_set("outbox.message_prefix").then(|| "route.subject".to_owned()));
-    keys.extend((0..values.count("route.rules")).map(|number| format!("route.rules.{number}.subject")));
+    let of_rules = (0..values.count("route.rules")).map(|number| format!("route.rules.{number}.subject"));
+    let of_rules: Vec<_> = of_rules.filter(|key| values.is_set(key)).collect();
+    // If rules choose the subjects, a template outside the bounds turns all other events into dead letters on purpose.
+    if !of_rules.is_empty() {
+        keys = of_rules;
+    }
     keys.sort_unstable();
     keys.dedup();
     for key in keys {

@@ -2,8 +2,6 @@
 //!
 //! This is the first guess of `waljet config detect`. A "doubt" becomes a comment in the generated configuration.
 
-use std::collections::HashSet;
-
 use serde_json::Value;
 use waljet_event::headers::MSG_ID;
 use waljet_pipeline::row_headers::parse_row_headers;
@@ -54,7 +52,7 @@ fn id(columns: &[SampledColumn]) -> Option<&SampledColumn> {
 
 /// Returns whether all sampled values are set and distinct. A service can write duplicates even into a serial column.
 pub(super) fn is_distinct(column: &SampledColumn) -> bool {
-    is_filled(column) && texts(column).collect::<HashSet<_>>().len() == column.values.len()
+    is_filled(column) && column.has_distinct_values()
 }
 
 /// Chooses the payload column: one that is named like a payload, or else any JSON or binary column other than headers.

@@ -46,6 +46,8 @@ pub struct MessageComparison {
     pub unpaired: usize,
     /// How many of the identical messages have equivalent JSON or timestamps, but different bytes.
     pub reformatted: usize,
+    /// How many paired messages are in other streams, and would be dropped by a rule.
+    pub dropped: usize,
 }
 
 /// One way in which messages would differ. It contains no value of a payload or a header.
@@ -100,6 +102,10 @@ impl MessageComparison {
             for (step, (stored_in, old)) in steps.into_iter().zip(&pairs.messages) {
                 let mut diff = Diff::default();
                 match step {
+                    AssemblerStep::Dropped(_) if stored_in.name != stream.name => {
+                        comparison.dropped += 1;
+                        continue;
+                    }
                     _ if stored_in.name != stream.name => {
                         let reason = format!("a relay has one stream, and this one publishes to {:?}", stream.name);
                         diff.add(MessagePart::Stream, &stored_in.name, reason);

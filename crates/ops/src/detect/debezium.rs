@@ -63,7 +63,7 @@ pub(super) fn recognize<'a>(guess: &ConfigPlan<'_>, samples: &'a [StreamSample<'
             columns.push(SampledColumn { values, ..column.clone() });
         }
     }
-    let rows = TableSample { name: table.sample.name.clone(), columns };
+    let rows = TableSample { name: table.sample.name.clone(), columns, merged: None };
     Some(Pairs { rows, messages: messages.iter().map(|message| (stream, *message)).collect() })
 }
 

@@ -36,7 +36,7 @@ pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &
     let (mut headers, mut warnings) = (Vec::<Header>::new(), Vec::new());
     // The filters and single subjects that the events can have. `route.subjects` must cover all of them.
     let (mut template_filters, mut subjects) = (Vec::new(), Vec::new());
-    for (index, (table, pairs)) in plan.tables.iter_mut().zip(pairs).enumerate() {
+    for (index, (table, pairs)) in (plan.first_section()..).zip(plan.tables.iter_mut().zip(pairs)) {
         if !pairs.messages.is_empty() {
             let sources = SourceColumns::new(pairs, table.sample, &table.columns, redaction);
             let messages: Vec<_> = pairs.messages.iter().map(|(_, message)| *message).collect();
@@ -189,6 +189,10 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         // If rows shared an id or had none, NATS would drop their events.
         let Some(column) = self.sampled(source).filter(|column| is_valid && is_distinct(column)) else { return };
         self.table.columns.id = Some(column);
+        // The tables of a pattern may have the same ids, which only the prefix of each table keeps apart.
+        if self.table.sample.name.is_pattern() && column.type_name != "uuid" {
+            return;
+        }
         // Additional tables get a default prefix for numeric ids, so for them an empty prefix must be written out.
         self.table.id_prefix =
             Some(self.keep(prefix.to_owned(), findings)).filter(|_| !prefix.is_empty() || !is_first_table);

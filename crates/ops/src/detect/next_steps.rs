@@ -4,12 +4,12 @@
 //! That relay either reads a replication slot, which waljet can take over, or is a poller. A poller leaves unsent rows,
 //! which its "sent mark" (a column such as `published_at`) identifies, and `waljet init --backfill` publishes.
 
-use waljet_config::detected::table_text;
 use waljet_fault::hint::command;
-use waljet_fault::{Hint, Remedy, counted, hint, shell_option, shell_word};
-use waljet_postgres::{ConnectOptions, SqlSession, TableName, TableSample};
+use waljet_fault::{Fault, Hint, Remedy, counted, hint, shell_option, shell_word};
+use waljet_postgres::{ConnectOptions, SqlSession, TableSample};
 
 use super::mark::{self, SIDE_BY_SIDE};
+use super::placement::Placement;
 
 /// The replication slots that matter for the migration.
 #[derive(Debug)]
@@ -24,8 +24,11 @@ pub(super) enum Slots {
 #[derive(Debug)]
 pub(super) struct Handover {
     slots: Slots,
-    /// The `--table` options with which the user has run `detect`.
-    table_options: String,
+    placement: Placement,
+    /// The `--table` and `--stream` options with which the user has run `detect`.
+    options: String,
+    /// The names of the tables that waljet takes over.
+    names: String,
     /// One entry for each table that has a sent mark: the condition for its unsent rows, if that is known.
     marks: Vec<Option<String>>,
     table_count: usize,
@@ -35,11 +38,12 @@ pub(super) struct Handover {
 }
 
 impl Handover {
-    /// Finds the sent marks, and counts the unsent rows that are due later.
+    /// Finds the sent marks of the tables that waljet takes over, and counts their unsent rows that are due later.
     pub(super) async fn inspect(
         connect: &ConnectOptions,
-        tables: &[TableSample],
-        named: &[TableName],
+        tables: &[&TableSample],
+        options: String,
+        placement: Placement,
         slots: Slots,
     ) -> Self {
         let mut marks = Vec::new();
@@ -52,9 +56,16 @@ impl Handover {
             for column in mark::due_times(&table.columns) {
                 // Count in the database: the sample could miss the few scheduled rows of a large table.
                 let (name, due) = (&table.name, &column.sql_name);
-                let query = format!("SELECT count(*) FROM {} WHERE ({unsent}) AND {due} > now()", name.quoted());
-                let count = async { SqlSession::read_only(connect).await?.first_column("count rows", &query).await };
-                match count.await.map(|row| row.first().and_then(|count| count.parse().ok()).unwrap_or(0)) {
+                let query = |table: &str| format!("SELECT count(*) FROM {table} WHERE ({unsent}) AND {due} > now()");
+                let count = async {
+                    let (session, mut all) = (SqlSession::read_only(connect).await?, 0);
+                    for one in table.tables() {
+                        let row = session.first_column("count rows", &query(&one.quoted())).await?;
+                        all += row.first().and_then(|count| count.parse::<u64>().ok()).unwrap_or(0);
+                    }
+                    Ok::<_, Fault>(all)
+                };
+                match count.await {
                     Ok(0) => {}
                     Ok(count) => {
                         has_rows_due_later = true;
@@ -67,16 +78,16 @@ impl Handover {
                     }
                     Err(fault) => due_warnings.push(format!(
                         "warning: unsent rows of {name} may be due later ({}); see {SIDE_BY_SIDE} unless this \
-                         returns 0: {query}",
-                        fault.summary()
+                         returns 0: {}",
+                        fault.summary(),
+                        query(&table.tables().first().unwrap_or(name).quoted())
                     )),
                 }
             }
             marks.extend(mark);
         }
-        let table_options = named.iter().map(|name| format!(" {}", shell_option("--table", &table_text(name))));
-        let (table_options, table_count) = (table_options.collect(), tables.len());
-        Self { slots, table_options, marks, table_count, has_rows_due_later, due_warnings }
+        let names = Vec::from_iter(tables.iter().map(|table| table.name.to_string())).join(", ");
+        Self { slots, placement, options, names, marks, table_count: tables.len(), has_rows_due_later, due_warnings }
     }
 
     /// Returns the notes and warnings that come before the steps.
@@ -93,11 +104,27 @@ impl Handover {
     }
 
     /// Returns the migration commands, with comments between them. `stream` is the existing stream to verify.
-    pub(super) fn next_steps(&self, stream: Option<&str>) -> Vec<Hint> {
-        let detect = command(format!("config detect{}", self.table_options));
+    /// `other_streams` are the further streams of the present relay.
+    pub(super) fn next_steps(&self, stream: Option<&str>, other_streams: &[&str]) -> Vec<Hint> {
+        if self.placement == Placement::Existing {
+            return self.steps_for_existing_relay();
+        }
+        let detect = command(format!("config detect{}", self.options));
         let mut steps: Vec<_> = self.other_slots().iter().map(|slot| detect.clone().with_slot(slot, None)).collect();
         if !steps.is_empty() {
             steps.push("# continue below only if your present relay reads no slot".into());
+        }
+        if self.placement == Placement::Separate {
+            steps.push("# this relay runs beside others: save its configuration in a file of its own, and add --config FILE to each command".into());
+        }
+        if !other_streams.is_empty() {
+            steps.push(
+                format!(
+                    "# before you stop your present relay, also prepare the relays of {}",
+                    other_streams.join(", ")
+                )
+                .into(),
+            );
         }
         if let Some(stream) = stream {
             steps.push("# see whether your present relay loses events, or sends other bodies (changed)".into());
@@ -106,14 +133,43 @@ impl Handover {
         if matches!(self.slots, Slots::Named) {
             steps.push("# stop your present relay, but keep its slot and its publication".into());
             steps.push("# the slot has the events that it has not sent, even if their rows were deleted".into());
+            if !other_streams.is_empty() {
+                steps.push("# only one relay can take that slot: copy it for each other one now, with pg_copy_logical_replication_slot".into());
+            }
             steps.extend([command("init"), Remedy::StartRelay.into()]);
         } else if self.has_rows_due_later {
             steps.push(format!("# keep your poller for the rows that are due later: follow {SIDE_BY_SIDE}").into());
         } else {
             let (advice, init) = self.init_after_poller();
-            steps.extend(["# stop your present relay".into(), hint!("# {}", advice), init, Remedy::StartRelay.into()]);
+            steps.extend([self.stop_poller(), hint!("# {}", advice), init, Remedy::StartRelay.into()]);
         }
         steps
+    }
+
+    /// Returns the steps that add the tables to a relay that is set up. `waljet verify` cannot compare them beforehand,
+    /// because it takes the stream for waljet's own.
+    fn steps_for_existing_relay(&self) -> Vec<Hint> {
+        if self.has_rows_due_later {
+            return vec![format!("# keep your poller for the rows that are due later: follow {SIDE_BY_SIDE}").into()];
+        }
+        let mut steps = vec![Hint::from("# replace the configuration of your waljet relay with this one")];
+        if self.table_count > 0 {
+            let (advice, init) = self.init_after_poller();
+            steps.extend([self.stop_poller(), hint!("# {}", advice)]);
+            steps.extend([
+                "# if this prints an ALTER PUBLICATION statement, run that, and repeat the command".into(),
+                init,
+            ]);
+        }
+        steps.extend(["# stop your waljet relay, and start it again".into(), Remedy::StartRelay.into()]);
+        steps
+    }
+
+    fn stop_poller(&self) -> Hint {
+        match self.placement {
+            Placement::New => "# stop your present relay".into(),
+            _ => Hint::from(format!("# stop your present relay of {}", self.names)).escaped(),
+        }
     }
 
     fn other_slots(&self) -> &[String] {

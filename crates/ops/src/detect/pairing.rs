@@ -150,12 +150,21 @@ impl<'a> Candidates<'a> {
     pub(super) fn pair(self, guess: &ConfigPlan<'_>, rows: &[TableSample]) -> Pairing<'a> {
         // waljet's own messages may be left from a trial, so they count only if no others pair.
         let (own, others) = self.0.into_iter().partition(|candidate| candidate.message.header(POSITION).is_some());
-        let pairing = Self(others).pair_all(guess, rows);
-        if pairing.stream.is_some() {
+        let mut pairing = Self(others).pair_all(guess, rows);
+        if pairing.stream.is_some() && pairing.tables.iter().all(|pairs| !pairs.messages.is_empty()) {
             return pairing;
         }
         let own_pairing = Self(own).pair_all(guess, rows);
-        if own_pairing.stream.is_some() { own_pairing } else { pairing }
+        if pairing.stream.is_none() {
+            return if own_pairing.stream.is_some() { own_pairing } else { pairing };
+        }
+        // A table may have moved to waljet before the others.
+        for (pairs, own) in
+            pairing.tables.iter_mut().zip(own_pairing.tables).filter(|(pairs, _)| pairs.messages.is_empty())
+        {
+            *pairs = own;
+        }
+        pairing
     }
 
     /// Chooses the best row for each message, and keeps the matches that are credible and are not copies.
@@ -363,6 +372,11 @@ impl RowIndex {
                     row.created = instant(&text);
                 }
             }
+        }
+        // Tenants count their ids from 1, so the schema helps to tell their rows apart.
+        for (index, row) in rows.iter_mut().enumerate().filter(|_| sample.name.is_pattern()) {
+            let schema = &sample.table_of(index).schema;
+            row.others.push((digest(schema.as_bytes()), normalized(schema)));
         }
         let mut by_digest: HashMap<u64, Vec<usize>> = HashMap::new();
         for (index, row) in rows.iter().enumerate() {

@@ -15,6 +15,7 @@ use waljet_postgres::TableSample;
 
 use super::columns::ColumnPlan;
 use super::names::{self, named, texts};
+use super::placement::Kept;
 use super::setting::Setting;
 use super::subjects::{self, Subjects};
 
@@ -29,6 +30,10 @@ pub(super) struct ConfigPlan<'a> {
     /// `route.subject` for tables about whose subjects nothing is known.
     default_subject: Setting,
     pub(super) headers: Vec<Header>,
+    /// The settings of each entry of `[[route.rules]]`.
+    pub(super) rules: Vec<Vec<Setting>>,
+    /// The configuration that the tables are added to.
+    pub(super) kept: Option<Kept>,
 }
 
 /// What the configuration says about one table.
@@ -77,7 +82,16 @@ pub(crate) fn plan(tables: &[TableSample], streams: &[ExistingStream]) -> Vec<Se
 impl<'a> ConfigPlan<'a> {
     /// Guesses a plan without looking at messages. The stream is one of `streams`, or a new one.
     pub(super) fn guess(samples: &'a [TableSample], streams: &'a [ExistingStream]) -> Self {
-        let Subjects { columns, stream, filters } = subjects::decide(samples, streams);
+        Self::guess_for(samples, streams, None)
+    }
+
+    /// Like [`guess`](Self::guess), but the user may have `chosen` one of the streams.
+    pub(super) fn guess_for(
+        samples: &'a [TableSample],
+        streams: &'a [ExistingStream],
+        chosen: Option<&'a ExistingStream>,
+    ) -> Self {
+        let Subjects { columns, stream, filters } = subjects::decide(samples, streams, chosen);
         let table = |(sample, subject)| {
             let columns = ColumnPlan::guess(sample, subject);
             TablePlan {
@@ -91,13 +105,26 @@ impl<'a> ConfigPlan<'a> {
             }
         };
         let tables: Vec<_> = samples.iter().zip(columns).map(table).collect();
-        Self { default_subject: template(&tables, streams), tables, stream, filters, headers: usual_headers(samples) }
+        Self {
+            default_subject: template(&tables, streams),
+            tables,
+            stream,
+            filters,
+            headers: usual_headers(samples),
+            rules: Vec::new(),
+            kept: None,
+        }
+    }
+
+    /// Returns the index of the section of the first table.
+    pub(super) fn first_section(&self) -> usize {
+        self.kept.as_ref().map_or(0, |kept| kept.tables)
     }
 
     /// Converts the plan to the keys and values of the configuration file.
     pub(super) fn settings(&self) -> Vec<Setting> {
         let mut all = Vec::new();
-        for (index, table) in self.tables.iter().enumerate() {
+        for (index, table) in (self.first_section()..).zip(&self.tables) {
             let mut columns = table.columns.clone();
             // A stream without waljet's note belongs to another relay, whose bodies may differ from the payload column.
             columns.payload = columns.payload.doubt_if(
@@ -108,17 +135,35 @@ impl<'a> ConfigPlan<'a> {
             let mut settings = vec![Setting::new("table", table_text(&table.sample.name))];
             settings.extend(table.id_prefix.iter().map(|prefix| prefix.setting("id_prefix")));
             settings.extend(table.subject.iter().filter(|_| index > 0).map(|subject| subject.setting("subject")));
+            if self.kept.is_some() && table.lacks_subject() {
+                settings.push(Setting { key: "subject".to_owned(), ..self.default_subject.clone() });
+            }
             settings.extend(table.body.iter().map(|body| body.setting("body")));
             settings.extend(table.time_zone.clone());
             let in_section =
                 |setting: Setting| Setting { key: format!("{}.{}", section(index), setting.key), ..setting };
             all.extend(settings.into_iter().chain(columns.settings()).map(in_section));
         }
+        let mut rules = Vec::new();
+        for (number, rule) in (self.kept.as_ref().map_or(0, |kept| kept.rules)..).zip(&self.rules) {
+            let in_rule =
+                |setting: &Setting| Setting { key: format!("route.rules.{number}.{}", setting.key), ..setting.clone() };
+            rules.extend(rule.iter().map(in_rule));
+        }
+        // The headers and the stream's settings apply to all tables, so those of a running relay stay as they are.
+        if let Some(kept) = &self.kept {
+            let filters = self.filters.iter().filter_map(|filters| filters.value.as_array()).flatten();
+            let default =
+                self.uses_default_subject().then_some(subjects::DEFAULT_SUBJECTS).filter(|_| self.filters.is_none());
+            let filters: Vec<_> = filters.filter_map(Value::as_str).chain(default).collect();
+            return [kept.with_filters(&filters), all, rules].concat();
+        }
         all.extend(self.filters.clone());
         match self.tables.first().and_then(|first| first.subject.as_ref()) {
             Some(subject) => all.push(subject.setting("route.subject")),
             None => all.extend(self.uses_default_subject().then(|| self.default_subject.clone())),
         }
+        all.extend(rules);
         all.extend(self.header_settings());
         all.extend(self.stream.map(|stream| self.stream_settings(stream)).unwrap_or_default());
         all
@@ -131,9 +176,9 @@ impl<'a> ConfigPlan<'a> {
 
     /// Returns whether the subjects of a table are only a guess below `outbox.>`.
     pub(super) fn uses_default_subject(&self) -> bool {
-        let has_template = |table: &TablePlan<'_>| table.subject.is_some();
-        !self.tables.first().is_some_and(has_template)
-            && self.tables.iter().any(|table| table.columns.subject.is_none() && !has_template(table))
+        // The subject of the first table is the default for the others.
+        let has_default = self.kept.is_none() && self.tables.first().is_some_and(|first| first.subject.is_some());
+        !has_default && self.tables.iter().any(TablePlan::lacks_subject)
     }
 
     fn header_settings(&self) -> Vec<Setting> {
@@ -169,7 +214,8 @@ impl<'a> ConfigPlan<'a> {
         all.push(Setting::new("publisher.shared", true).doubt_if(!stream.takes_batches, result));
         // Ids such as serial numbers are unique only in their table, unless they have a prefix.
         let may_collide = |table: &TablePlan<'_>| {
-            table.columns.id.is_some_and(|id| id.type_name != "uuid")
+            !table.sample.name.is_pattern()
+                && table.columns.id.is_some_and(|id| id.type_name != "uuid")
                 && table.id_prefix.as_ref().is_none_or(|prefix| prefix.text.is_empty())
         };
         if self.tables.iter().any(may_collide) {
@@ -183,12 +229,18 @@ impl<'a> ConfigPlan<'a> {
     }
 }
 
+impl TablePlan<'_> {
+    fn lacks_subject(&self) -> bool {
+        self.columns.subject.is_none() && self.subject.is_none()
+    }
+}
+
 impl Learned {
     pub(super) fn new(text: impl Into<String>) -> Self {
         Self { text: text.into(), doubts: Vec::new() }
     }
 
-    fn setting(&self, key: &str) -> Setting {
+    pub(super) fn setting(&self, key: &str) -> Setting {
         Setting { doubts: self.doubts.clone(), ..Setting::new(key, self.text.as_str()) }
     }
 }

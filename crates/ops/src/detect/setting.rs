@@ -25,6 +25,12 @@ impl Setting {
         Self { key: key.into(), value: value.into(), doubts: Vec::new() }
     }
 
+    /// Copies a setting of the user's. Its value is `None` if it has a secret.
+    pub(super) fn copied((key, value): (String, Option<Value>)) -> Self {
+        let doubt = format!("{key} contains a secret, and is left out. Set it again, here or in the environment.");
+        Self::new(key, value.clone()).doubt_if(value.is_none(), doubt)
+    }
+
     pub(super) fn doubt(self, text: impl Into<String>) -> Self {
         self.doubt_if(true, text)
     }
@@ -47,11 +53,17 @@ pub(crate) fn toml(settings: &[Setting]) -> String {
             sections.push(section);
         }
     }
+    // An array's entries must be in order, and each must be followed by its own subsections.
+    let firsts: Vec<_> = sections.iter().map(|section| in_array(section).0).collect();
+    sections.sort_by_key(|section| {
+        let (array, entry) = in_array(section);
+        (firsts.iter().position(|first| *first == array), entry)
+    });
     let write = |section: &str| {
-        let mut text = match section.strip_prefix("outbox.tables.") {
-            Some(rest) if rest.ends_with(".columns") => "[outbox.tables.columns]\n".to_owned(),
-            Some(_) => "[[outbox.tables]]\n".to_owned(),
-            None => format!("[{section}]\n"),
+        let mut text = match in_array(section) {
+            (array, Some((_, ""))) => format!("[[{array}]]\n"),
+            (array, Some((_, subsection))) => format!("[{array}.{subsection}]\n"),
+            (_, None) => format!("[{section}]\n"),
         };
         for setting in settings.iter().filter(|setting| setting.section_and_name().0 == section) {
             text.extend(setting.doubts.iter().map(|doubt| comment(doubt)));
@@ -62,6 +74,16 @@ pub(crate) fn toml(settings: &[Setting]) -> String {
         text
     };
     sections.into_iter().map(write).collect::<Vec<_>>().join("\n")
+}
+
+/// Splits a section such as `outbox.tables.0.columns` into its array, the number of the entry, and the subsection.
+fn in_array(section: &str) -> (&str, Option<(usize, &str)>) {
+    let split = section.match_indices('.').find_map(|(at, _)| {
+        let rest = &section[at + 1..];
+        let (number, subsection) = rest.split_once('.').unwrap_or((rest, ""));
+        Some((&section[..at], Some((number.parse().ok()?, subsection))))
+    });
+    split.unwrap_or((section, None))
 }
 
 /// Formats a value as TOML. Numbers and booleans are written as in JSON.

@@ -17,7 +17,7 @@ use super::names::{self, is_filled, is_one_of, named, texts};
 use super::setting::Setting;
 
 /// The subjects of tables without a column for them.
-const DEFAULT_SUBJECTS: &str = "outbox.>";
+pub(super) const DEFAULT_SUBJECTS: &str = "outbox.>";
 
 /// Where the events go.
 pub(super) struct Subjects<'a> {
@@ -29,13 +29,18 @@ pub(super) struct Subjects<'a> {
     pub(super) filters: Option<Setting>,
 }
 
-/// Compares the values of the tables with the subjects of the streams.
-pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream]) -> Subjects<'a> {
+/// Compares the values of the tables with the subjects of the streams. The user may have `chosen` one of them.
+pub(super) fn decide<'a>(
+    tables: &'a [TableSample],
+    streams: &'a [ExistingStream],
+    chosen: Option<&'a ExistingStream>,
+) -> Subjects<'a> {
     let mut columns: Vec<_> = tables.iter().map(|table| subject_column(table, streams)).collect();
     // The literal subjects that the sampled rows of all tables have in their subject columns, such as `orders.created`.
     let row_subjects: Vec<&str> = columns.iter().flatten().flat_map(|column| texts(column)).collect();
     let has_empty_table = columns.iter().flatten().any(|column| column.values.is_empty());
     let stream = match streams {
+        _ if chosen.is_some() => chosen,
         // No row shows a subject, so assume the only stream there is.
         [only] if has_empty_table && row_subjects.is_empty() && only.subjects != [DEFAULT_SUBJECTS] => Some(only),
         _ => stream_with_most(&row_subjects, streams),
@@ -60,7 +65,7 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
         columns.fill(None);
         let stream =
             streams.iter().find(|stream| stream.subjects.iter().any(|filter| overlap(filter, DEFAULT_SUBJECTS)));
-        return Subjects { columns, stream, filters: None };
+        return Subjects { columns, stream: chosen.or(stream), filters: None };
     }
     // A table without a subject column gets its subjects from the `route.subject` template.
     let has_template = columns.iter().any(Option::is_none);
@@ -75,7 +80,7 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
         .doubt_if(stream.is_none(), "These are the subjects of the sample. A row with another subject becomes a \
             dead letter.")
         .doubt_if(
-            stream.is_some() && row_subjects.iter().any(|subject| filter_for(subject).is_none()),
+            chosen.is_none() && stream.is_some() && row_subjects.iter().any(|subject| filter_for(subject).is_none()),
             "The stream does not store the subjects of all rows. Such rows become dead letters: a relay has one stream.",
         )
         .doubt_if(

@@ -12,7 +12,7 @@ use waljet_fault::{Fault, counted};
 use waljet_jetstream::RecentMessage;
 use waljet_pipeline::AssemblerStep;
 
-use super::compare::{Difference, MessageComparison, sent_headers};
+use super::compare::{Difference, MessageComparison, MessagePart, sent_headers};
 use super::mark;
 use super::messages::StreamSample;
 use super::names::{self, column_texts, named};
@@ -42,7 +42,11 @@ impl Evidence<'_> {
         let read = self.samples.iter().map(|sample| sample.messages.len()).sum();
         let (comparison, mut lines) = match self.pairing.stream {
             Some(stream) => {
-                let compared = MessageComparison::of(&self.pairing.tables, stream, self.config)?;
+                let mut compared = MessageComparison::of(&self.pairing.tables, stream, self.config)?;
+                if let Some(difference) = self.name_of_one_tenant() {
+                    compared.identical = compared.identical.saturating_sub(difference.messages);
+                    compared.differences.push(difference);
+                }
                 let unpaired = self.unpaired();
                 let uncovered_event_types = self.uncovered_event_types();
                 let comparison =
@@ -54,7 +58,38 @@ impl Evidence<'_> {
         };
         lines.extend(self.rejected_streams());
         lines.extend(self.ignored_headers_columns());
+        for table in self.plan.tables.iter().map(|table| table.sample).filter(|table| table.name.is_pattern()) {
+            let (all, read) = (counted(table.tables().len() as u64, "table"), table.sampled_tables().len());
+            lines.push(format!("note: {} matches {all}, and the sample is from {read} of them", table.name));
+        }
         Ok((comparison, lines))
+    }
+
+    /// Finds a part of a table's name in the templates of its pattern, such as the `acme` of `tenant_acme`. If all pairs
+    /// are from that table, it looks like fixed text, and the events of all other tenants would get it.
+    fn name_of_one_tenant(&self) -> Option<Difference> {
+        let words = |text: &str| -> Vec<String> {
+            text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_lowercase).collect()
+        };
+        self.plan.tables.iter().zip(&self.pairing.tables).find_map(|(table, pairs)| {
+            let (pattern, only, messages) = (&table.sample.name, pairs.rows.table_of(0), pairs.messages.len());
+            if only == pattern || (0..messages).any(|row| pairs.rows.table_of(row) != only) {
+                return None;
+            }
+            let headers = self.plan.headers.iter().map(|header| &header.value);
+            let used: HashSet<_> = table
+                .subject
+                .iter()
+                .chain(&table.body)
+                .chain(headers)
+                .flat_map(|template| words(&template.text))
+                .collect();
+            let common = words(&pattern.to_string());
+            let word =
+                words(&only.to_string()).into_iter().find(|word| used.contains(word) && !common.contains(word))?;
+            let reason = format!("only {only} has pairs, and all other tables would get its {word:?} as fixed text");
+            Some(Difference { part: MessagePart::Row, name: pattern.to_string(), reason, messages })
+        })
     }
 
     /// Returns the sampled messages of the stream that the plan has chosen.
@@ -78,6 +113,12 @@ impl Evidence<'_> {
             "read {} and paired {compared} with rows; your present relay publishes to stream {stream:?}",
             counted(*read as u64, "recent message")
         ));
+        if comparison.dropped > 0 {
+            lines.push(format!(
+                "note: the rules drop the rows of {} in other streams, which need relays of their own",
+                counted(comparison.dropped as u64, "paired message")
+            ));
+        }
         if *reformatted > 0 {
             lines.push(format!(
                 "note: {reformatted} of them would have other bytes, but equivalent JSON and timestamps"
@@ -156,9 +197,10 @@ impl Evidence<'_> {
     /// Returns the event types of the sampled rows that occur in no pair, and so were not compared.
     fn uncovered_event_types(&self) -> Vec<String> {
         let mut uncovered = BTreeSet::new();
-        for (table, pairs) in self.guess.tables.iter().zip(&self.pairing.tables) {
+        for table in &self.guess.tables {
             let name = &table.columns.event_type.name;
-            let covered: HashSet<_> = column_texts(&pairs.rows, name).collect();
+            let pairs = self.pairing.tables.iter().filter(|pairs| pairs.rows.name == table.sample.name);
+            let covered: HashSet<_> = pairs.flat_map(|pairs| column_texts(&pairs.rows, name)).collect();
             uncovered.extend(column_texts(table.sample, name).filter(|value| !covered.contains(value)).map(masked));
         }
         uncovered.into_iter().take(MAX_LISTED).collect()

@@ -27,7 +27,11 @@ fn table(columns: &str) -> TableSample {
             ..SampledColumn::default()
         }
     };
-    TableSample { name: TableName::new("public", "mail"), columns: columns.split("; ").map(column).collect() }
+    TableSample {
+        name: TableName::new("public", "mail"),
+        columns: columns.split("; ").map(column).collect(),
+        merged: None,
+    }
 }
 
 /// Builds one stream from each space-separated list of filters, and names it after its first filter.

@@ -1,5 +1,7 @@
 //! Finds the tables that look like an outbox. It reads only the catalog, and so needs no privilege.
 
+use std::collections::BTreeMap;
+
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_pipeline::Columns;
@@ -31,6 +33,24 @@ pub fn outbox_tables(connect: &ConnectOptions) -> BoxFuture<'_, Result<Vec<Table
 /// Returns the tables whose names or columns suggest events, for a person to choose from.
 pub fn event_tables(connect: &ConnectOptions) -> BoxFuture<'_, Result<Vec<TableName>, Fault>> {
     Box::pin(tables(connect, "nspname || relname ~* 'outbox|event|messag|publish|outgoing' OR 'payload' = ANY (names)"))
+}
+
+/// Groups tables by the names and types of their columns.
+pub async fn by_shape(connect: &ConnectOptions, tables: &[TableName]) -> Result<Vec<Vec<TableName>>, Fault> {
+    // Each schema may have its own enum, so compare the names of the types.
+    let sql = format!(
+        "SELECT schema, name, (SELECT array_agg(ARRAY[attname, typname] ORDER BY attname)::text
+            FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+            WHERE attrelid = listed.oid AND attnum > 0 AND NOT attisdropped) AS shape
+        FROM {} listed ORDER BY place",
+        TableName::listed(tables)
+    );
+    let mut groups: BTreeMap<String, Vec<TableName>> = BTreeMap::new();
+    for row in &connect.rows("compare the columns of the outbox tables", &sql).await? {
+        let table = TableName::new(text(row, "schema"), text(row, "name"));
+        groups.entry(text(row, "shape").to_owned()).or_default().push(table);
+    }
+    Ok(groups.into_values().collect())
 }
 
 /// Returns the user's tables that meet a condition. A partition or a child is a part of its parent.

@@ -4,13 +4,17 @@
 //! id, the payload and so on. This module supplies the evidence: types, defaults, indexes and some values. It can also
 //! convert the sampled rows to messages, to try a proposed configuration.
 
+mod merged;
 mod rows;
+
+use std::collections::HashSet;
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_pgoutput::{ColumnValue, Oid};
 use waljet_pipeline::{AssemblerStep, ColumnLayout, MessageOptions, SourceChange};
 
+use self::merged::Merged;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::options::TableName;
@@ -28,11 +32,13 @@ const MAX_VALUE_BYTES: u32 = 2000;
 /// A table with some of its rows.
 #[derive(Clone, Debug)]
 pub struct TableSample {
-    /// The table's name.
+    /// The table's name, or a pattern.
     pub name: TableName,
     /// The table's columns in order, without generated ones, which a slot does not send. Empty if there is no such
     /// table.
     pub columns: Vec<SampledColumn>,
+    /// The tables of a pattern.
+    pub merged: Option<Merged>,
 }
 
 /// A column with its values in the sample.
@@ -52,6 +58,8 @@ pub struct SampledColumn {
     pub is_serial: bool,
     /// Whether an index makes it unique, alone or together with the partition key.
     pub is_unique: bool,
+    /// For a pattern: whether no sampled table has a value twice. Different tables may have the same values.
+    pub is_distinct_in_each_table: bool,
     /// Whether a B-tree index of all rows begins with it, in the column's collation.
     pub is_indexed: bool,
     /// Whether such an index also has the order of a plain `ORDER BY`, forward or backward.
@@ -102,13 +110,14 @@ impl TableSample {
                     is_nullable: flag(row, "is_nullable"),
                     is_serial: flag(row, "is_serial"),
                     is_unique: flag(row, "is_unique"),
+                    is_distinct_in_each_table: false,
                     is_indexed: flag(row, "is_indexed"),
                     is_ordered: flag(row, "is_ordered"),
                     default: optional(row, "default"),
                     values: Vec::new(),
                 });
             }
-            Ok(Self { name: table.clone(), columns })
+            Ok(Self { name: table.clone(), columns, merged: None })
         })
     }
 
@@ -126,10 +135,23 @@ impl TableSample {
         keys: &[&str],
     ) -> BoxFuture<'a, Result<Self, Fault>> {
         let indexed = self.columns.iter().filter(|column| column.is_indexed && is_key(column));
-        let (lookups, mut full) = (indexed.filter_map(|column| column.is_any_of(keys)).collect(), self.clone());
+        let lookups: Vec<_> = indexed.filter_map(|column| column.is_any_of(keys)).collect();
+        let unread: Vec<_> = self.sampled_tables().iter().map(|table| self.part(table, &[])).collect();
+        let (name, tables, is_pattern) = (self.name.clone(), self.tables().to_vec(), self.merged.is_some());
         Box::pin(async move {
-            rows::read(&mut full, connect, |column| quote_ident(&column.name), lookups).await?;
-            Ok(full)
+            let (mut parts, mut bytes) = (Vec::new(), 0);
+            for mut part in unread {
+                rows::read(&mut part, connect, |column| quote_ident(&column.name), lookups.clone()).await?;
+                if !is_pattern {
+                    return Ok(part);
+                }
+                bytes += part.bytes();
+                parts.push(part);
+                if bytes > rows::MAX_BYTES {
+                    break;
+                }
+            }
+            Ok(Self::merge(name, tables, parts))
         })
     }
 
@@ -144,7 +166,8 @@ impl TableSample {
             default: column.default.clone(),
             ..*column
         };
-        Self { name: self.name.clone(), columns: self.columns.iter().map(select).collect() }
+        let merged = self.merged.as_ref().map(|merged| merged.select(rows));
+        Self { name: self.name.clone(), columns: self.columns.iter().map(select).collect(), merged }
     }
 
     /// Returns the number of rows.
@@ -155,6 +178,9 @@ impl TableSample {
 
     /// Converts each row to a message as the relay would. The result for a row is its message, or why it has none.
     pub fn steps(&self, message_options: MessageOptions) -> Result<Vec<AssemblerStep>, Fault> {
+        if self.merged.is_some() {
+            return self.steps_by_table(&message_options);
+        }
         let layout = |of: &SampledColumn| ColumnLayout { name: of.name.clone(), now: None, type_oid: Oid(of.type_oid) };
         let mut assembler = assembler(message_options, &self.name, self.columns.iter().map(layout).collect())?;
         let step = |index: usize| {
@@ -168,6 +194,12 @@ impl TableSample {
 }
 
 impl SampledColumn {
+    /// Returns whether no table has a sampled value twice.
+    #[must_use]
+    pub fn has_distinct_values(&self) -> bool {
+        self.is_distinct_in_each_table || self.values.iter().collect::<HashSet<_>>().len() == self.values.len()
+    }
+
     /// Returns the SQL condition that the column equals one of `keys`. Keys that are invalid for the column's type are
     /// left out. Returns `None` if no key remains, or if the condition could not use an index.
     fn is_any_of(&self, keys: &[&str]) -> Option<String> {

@@ -20,9 +20,12 @@ pub(crate) enum Command {
     /// a comment. Sample messages and the commands to run next go to standard error. With `--slot`, the relay resumes
     /// where the slot's current reader stops.
     Detect {
-        /// An outbox table, as schema.name; may be repeated [default: the only table that looks like an outbox]
+        /// An outbox table, as schema.name or as a pattern such as `tenant_*.outbox`; may be repeated [default: the only table that looks like an outbox]
         #[arg(long, value_name = "NAME", value_parser = table)]
         table: Vec<TableName>,
+        /// If your present relay publishes to several streams: the stream for which to generate the configuration
+        #[arg(long, value_name = "NAME")]
+        stream: Option<String>,
         /// Print JSON: the configuration, its uncertain settings, the sample messages and the next commands
         #[arg(long)]
         json: bool,
@@ -72,9 +75,11 @@ fn inbox_prefix(text: &str) -> Result<String, &'static str> {
 /// Runs the command.
 pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     match command {
-        Command::Detect { table, json } => {
+        Command::Detect { table, stream, json } => {
             let choice = block_on(global.resolve_servers(read_quietly(global.inputs())?))?;
-            return global.print(block_on(detect(&choice, table))?, *json, |detected| detected.config.clone());
+            return global.print(block_on(detect(&choice, table, stream.as_deref()))?, *json, |detected| {
+                detected.config.clone()
+            });
         }
         Command::Show { json } => {
             // Show the values even if they are invalid, or if a server does not respond.

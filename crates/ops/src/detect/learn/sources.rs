@@ -49,6 +49,15 @@ pub(super) struct SourceColumn<'a> {
 }
 
 impl SourceColumn<'_> {
+    /// Makes the source of `{schema}` or `{table}`.
+    fn of_name(placeholder: &str, values: impl Iterator<Item = String>) -> Self {
+        let values: Vec<_> = values.map(Some).collect();
+        let bytes: Vec<_> = values.iter().map(|value| value.clone().map(String::into_bytes)).collect();
+        let (name, type_name) = (placeholder.to_owned(), "text".to_owned());
+        let column = Cow::Owned(SampledColumn { name, type_name, values, ..SampledColumn::default() });
+        Self { column, placeholder: placeholder.to_owned(), json: vec![None; bytes.len()], bytes }
+    }
+
     pub(super) fn name(&self) -> &str {
         &self.column.name
     }
@@ -128,6 +137,14 @@ impl<'a> SourceColumns<'a> {
         let known: Vec<_> =
             chosen.chain([&plan.payload, &plan.event_type, &plan.created_at].map(|of| &of.name)).collect();
         all.sort_by_key(|source| known.iter().position(|name| *name == source.name()).unwrap_or(known.len()));
+        // The part of the name that a pattern leaves open is a source too, even if all pairs are from one table.
+        let origins = || (0..rows.rows()).map(|row| rows.table_of(row));
+        if rows.name.schema.contains('*') {
+            all.push(SourceColumn::of_name("schema", origins().map(|table| table.schema.clone())));
+        }
+        if rows.name.name.contains('*') {
+            all.push(SourceColumn::of_name("table", origins().map(|table| table.name.clone())));
+        }
         let times = messages.iter().map(|(_, message)| message.time).collect();
         Self { members: members::of(&all, redaction), payload: plan.payload.name.clone(), all, redaction, times }
     }

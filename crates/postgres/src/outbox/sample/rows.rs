@@ -30,7 +30,7 @@ const LAST_PARTITIONS: u32 = 4;
 /// How many of the newest rows are read through an index, which also finds them in a bloated table.
 const NEWEST_ROWS: u32 = 1000;
 /// Reading stops after this many bytes.
-const MAX_BYTES: usize = 64 << 20;
+pub(super) const MAX_BYTES: usize = 64 << 20;
 const ROW_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The values of rows by partition, page and item. Several queries can return the same row.
