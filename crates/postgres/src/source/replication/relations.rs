@@ -293,7 +293,8 @@ mod tests {
 
     impl Relations {
         pub(crate) fn of_table(oid: Oid) -> Self {
-            Self { at: AFTER, tables: vec![OutboxRelation { oid: Some(oid), ..OutboxRelation::default() }] }
+            let tables = vec![OutboxRelation { oid: Some(oid), ..OutboxRelation::default() }];
+            Self { at: AFTER, tables, ..Self::default() }
         }
     }
 
