@@ -9,6 +9,7 @@ mod mapping;
 mod measured;
 mod messages;
 mod migrations;
+mod patterns;
 mod producers;
 mod retention;
 mod routes;

@@ -10,7 +10,7 @@ use super::events;
 const MARK: &str = "to_regproc('waljet.relay_uses_new_tables_waljet')";
 
 /// Sets up a relay for `public.outbox` and the outboxes of these tenants.
-async fn with_tenants(source: &str, tenants: &[&str]) -> Result<Rig> {
+pub(super) async fn with_tenants(source: &str, tenants: &[&str]) -> Result<Rig> {
     let mut rig = newest().await?;
     rig.set("postgres.source", source)?;
     // The broker must not hide duplicates.
@@ -20,21 +20,21 @@ async fn with_tenants(source: &str, tenants: &[&str]) -> Result<Rig> {
     Ok(rig)
 }
 
-fn configure(rig: &mut Rig, tenants: &[impl AsRef<str>]) -> Result<()> {
+pub(super) fn configure(rig: &mut Rig, tenants: &[impl AsRef<str>]) -> Result<()> {
     let tables: Vec<_> = tenants.iter().map(|name| format!("{{ table = '{}.outbox' }}", name.as_ref())).collect();
     rig.set_raw("outbox.tables", &format!("[{}]", tables.join(", ")))
 }
 
-async fn create(rig: &Rig, tenant: &str) -> Result<()> {
+pub(super) async fn create(rig: &Rig, tenant: &str) -> Result<()> {
     sql_on(rig, &format!("CREATE SCHEMA {tenant}; CREATE TABLE {tenant}.outbox (LIKE outbox INCLUDING ALL)")).await
 }
 
-async fn publish(rig: &Rig, tenant: &str) -> Result<()> {
+pub(super) async fn publish(rig: &Rig, tenant: &str) -> Result<()> {
     if rig.polls() { Ok(()) } else { sql_on(rig, &format!("ALTER PUBLICATION waljet ADD TABLE {tenant}.outbox")).await }
 }
 
 /// Commits an event for each number, all of the tenant's one aggregate.
-async fn write(rig: &Rig, tenant: &str, numbers: &[u32]) -> Result<()> {
+pub(super) async fn write(rig: &Rig, tenant: &str, numbers: &[u32]) -> Result<()> {
     for number in numbers {
         let columns = "aggregate_type, aggregate_id, event_type, payload";
         sql_on(rig, &format!("INSERT INTO {tenant}.outbox ({columns}) VALUES ('{tenant}', '1', 'e', '{number}')"))
@@ -44,7 +44,7 @@ async fn write(rig: &Rig, tenant: &str, numbers: &[u32]) -> Result<()> {
 }
 
 /// Waits until the stream has exactly these events of each tenant, in this order.
-async fn has(rig: &Rig, expected: &[(&str, &[u32])]) -> Result<()> {
+pub(super) async fn has(rig: &Rig, expected: &[(&str, &[u32])]) -> Result<()> {
     let all = events(rig, expected.iter().map(|(_, numbers)| numbers.len()).sum()).await?;
     for (tenant, numbers) in expected {
         let own = all.iter().filter(|message| message.subject.as_str() == format!("outbox.{tenant}.e"));
@@ -54,14 +54,14 @@ async fn has(rig: &Rig, expected: &[(&str, &[u32])]) -> Result<()> {
     Ok(())
 }
 
-async fn succeeds(rig: &Rig, args: &[&str]) -> Result<String> {
+pub(super) async fn succeeds(rig: &Rig, args: &[&str]) -> Result<String> {
     let output = run_cli(rig, args).await?;
     ensure!(output.code == 0, "{args:?} exits with {}: {}{}", output.code, output.out, output.err);
     Ok(output.out)
 }
 
 /// Waits until `waljet status` has this exit code and prints this text.
-async fn status_says(rig: &Rig, code: i32, text: &str) -> Result<()> {
+pub(super) async fn status_says(rig: &Rig, code: i32, text: &str) -> Result<()> {
     let says = wait_for("the status", LIMIT, async || {
         let status = run_cli(rig, &["status"]).await?;
         ensure!(status.code == code && status.out.contains(text), "{}: {}{}", status.code, status.out, status.err);

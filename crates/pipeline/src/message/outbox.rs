@@ -71,6 +71,14 @@ impl<T> RawEvent<T> {
     }
 }
 
+impl RawEvent {
+    /// Returns the context of an event whose table matches a pattern, without additional columns.
+    #[must_use]
+    pub fn context_of_match(table: &str) -> Bytes {
+        Context { table: Some(table.to_owned()), is_matched: true, columns: Vec::new() }.to_json()
+    }
+}
+
 impl<'a> RawEvent<&'a [u8]> {
     /// Reads the event, without its additional columns.
     ///

@@ -162,6 +162,7 @@ impl StoredDeadLetter {
             event_type: bytes(&self.event_type),
             tenant_id: bytes(&self.tenant_id),
             schema_version: bytes(&self.schema_version),
+            context: self.key_scope.as_deref().map(RawEvent::context_of_match),
             ..RawEvent::default()
         };
         DeadLetterRecord {

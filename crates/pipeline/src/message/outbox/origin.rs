@@ -76,8 +76,14 @@ impl OriginIndex {
         if let Some(place) = self.by_name.get(name) {
             return Some(*place);
         }
-        let pattern = self.patterns.iter().find(|pattern| matches_pattern(&pattern.to_string(), name))?;
-        let (schema, own_name) = name.split_once('.')?;
+        // The schema and the name may have dots of their own.
+        let parts = name.match_indices('.').map(|(dot, _)| (&name[..dot], &name[dot + 1..]));
+        let (pattern, (schema, own_name)) = self.patterns.iter().find_map(|pattern| {
+            let fits = |(schema, name): &(&str, &str)| {
+                matches_pattern(&pattern.schema, schema) && matches_pattern(&pattern.name, name)
+            };
+            Some((pattern, parts.clone().find(fits)?))
+        })?;
         let options = OutboxOptions {
             tables: vec![OutboxTable { schema: schema.to_owned(), name: own_name.to_owned(), ..pattern.clone() }],
             patterns: vec![pattern.clone()],

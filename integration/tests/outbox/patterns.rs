@@ -1,0 +1,170 @@
+//! The rules for the tables that match a pattern. `tenants` tests them together, under faults.
+
+use anyhow::{Result, ensure};
+use waljet_integration::{LIMIT, fails, good, newest, run_cli, sql_on, until_true};
+use waljet_testbed::Rig;
+
+use super::events;
+use super::tables::{configure, create, has, publish, status_says, succeeds, until_passed, with_tenants, write};
+
+const SOURCES: [&str; 2] = ["wal", "poll"];
+
+/// Sets up a relay for only a pattern, which matches no table yet.
+async fn without_tenants(source: &str) -> Result<Rig> {
+    let mut rig = newest().await?;
+    rig.set("postgres.source", source)?;
+    rig.set("nats.duplicate_window", "100ms")?;
+    sql_on(&rig, &succeeds(&rig, &["schema", "outbox"]).await?).await?;
+    rig.set("outbox.table", "t_*.outbox")?;
+    succeeds(&rig, &["init"]).await?;
+    Ok(rig)
+}
+
+async fn start(rig: &mut Rig) -> Result<()> {
+    rig.start_relay()?;
+    rig.ready().await
+}
+
+/// Creates a tenant, and leaves the rest to `waljet init`.
+async fn admit(rig: &Rig, tenant: &str) -> Result<()> {
+    create(rig, tenant).await?;
+    succeeds(rig, &["init"]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_runs_before_its_first_tenant_and_after_its_last() -> Result<()> {
+    for source in SOURCES {
+        let mut rig = without_tenants(source).await?;
+        // The slot lacks these rows, and no relay has run yet.
+        create(&rig, "t_a").await?;
+        write(&rig, "t_a", &[1, 2]).await?;
+        start(&mut rig).await?;
+        status_says(&rig, 3, "the events of table t_a.outbox wait").await?;
+        for command in [&["verify"][..], &["wait", "--timeout", "1s"]] {
+            let output = run_cli(&rig, command).await?;
+            ensure!(output.code == 3 && output.out.contains("t_a.outbox"), "{command:?}: {}{}", output.out, output.err);
+        }
+        succeeds(&rig, &["init"]).await?;
+        succeeds(&rig, &["wait"]).await?;
+        has(&rig, &[("t_a", &[1, 2])]).await?;
+
+        sql_on(&rig, "DROP SCHEMA t_a CASCADE").await?;
+        until_true(&rig, "NOT EXISTS (SELECT FROM waljet.covered_table WHERE state <> 'pattern')").await?;
+        status_says(&rig, 0, "").await?;
+        good(&rig).await?;
+        admit(&rig, "t_b").await?;
+        write(&rig, "t_b", &[1]).await?;
+        has(&rig, &[("t_a", &[1, 2]), ("t_b", &[1])]).await?;
+        ensure!(!rig.log().contains("\"ERROR\""), "{}", rig.log());
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_slot_keeps_the_events_of_a_new_table_whose_rows_are_gone() -> Result<()> {
+    let mut rig = without_tenants("wal").await?;
+    for tenant in ["t_dropped", "t_emptied"] {
+        create(&rig, tenant).await?;
+        publish(&rig, tenant).await?;
+        write(&rig, tenant, &[1, 2]).await?;
+    }
+    sql_on(&rig, "DROP SCHEMA t_dropped CASCADE; DELETE FROM t_emptied.outbox").await?;
+    start(&mut rig).await?;
+    // The running relay meets the row before it searches again.
+    let at_once = "CREATE SCHEMA t_late; CREATE TABLE t_late.outbox (LIKE outbox INCLUDING ALL);
+        ALTER PUBLICATION waljet ADD TABLE t_late.outbox;
+        INSERT INTO t_late.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('t_late', '1', 'e', '1');
+        DELETE FROM t_late.outbox";
+    sql_on(&rig, at_once).await?;
+    has(&rig, &[("t_dropped", &[1, 2]), ("t_emptied", &[1, 2]), ("t_late", &[1])]).await?;
+    // A later table may have no replica identity.
+    until_true(&rig, "SELECT NOT pubupdate FROM pg_publication").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_with_a_history_waits_for_an_answer() -> Result<()> {
+    for source in SOURCES {
+        let mut rig = with_tenants(source, &[]).await?;
+        create(&rig, "t_before").await?;
+        write(&rig, "t_before", &[1]).await?;
+        configure(&mut rig, &["t_*"])?;
+        fails(&rig, &["init"], 2, "existing-rows").await?.says(&["table t_before.outbox"]);
+        succeeds(&rig, &["init", "--backfill"]).await?;
+        rig.relay()?.terminate(LIMIT)?;
+        start(&mut rig).await?;
+        write(&rig, "t_before", &[2]).await?;
+        has(&rig, &[("t_before", &[1, 2])]).await?;
+
+        // A dump keeps both columns that show the age of a row, and a table may have only one of them.
+        let searched =
+            "SELECT bool_and(xid < searched_xid) FROM t_before.outbox, waljet.covered_table WHERE state = 'pattern'";
+        until_true(&rig, searched).await?;
+        for (tenant, age) in [("t_xid", "xid, now()"), ("t_time", "pg_current_xact_id(), now() - interval '1 day'")] {
+            create(&rig, tenant).await?;
+            let restore = format!(
+                "INSERT INTO {tenant}.outbox (aggregate_type, aggregate_id, event_type, payload, xid, created_at)
+                 SELECT '{tenant}', '1', 'e', payload, {age} FROM t_before.outbox"
+            );
+            sql_on(&rig, &restore).await?;
+            fails(&rig, &["init"], 2, "existing-rows").await?.says(&[&format!("table {tenant}.outbox")]);
+            status_says(&rig, 3, &format!("the events of table {tenant}.outbox wait")).await?;
+            succeeds(&rig, &["init", "--skip-existing"]).await?;
+            write(&rig, tenant, &[3]).await?;
+        }
+        has(&rig, &[("t_before", &[1, 2]), ("t_xid", &[3]), ("t_time", &[3])]).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_rename_nor_an_unfit_table_holds_up_a_tenant() -> Result<()> {
+    for source in SOURCES {
+        let mut rig = without_tenants(source).await?;
+        admit(&rig, "t_a").await?;
+        start(&mut rig).await?;
+        write(&rig, "t_a", &[1]).await?;
+        until_passed(&rig, "t_a").await?;
+        let renamed = "ALTER SCHEMA t_a RENAME TO t_b; CREATE SCHEMA t_unfit; CREATE TABLE t_unfit.outbox (id int)";
+        sql_on(&rig, renamed).await?;
+        write(&rig, "t_b", &[2]).await?;
+        has(&rig, &[("t_a", &[1]), ("t_b", &[2])]).await?;
+        status_says(&rig, 3, "the events of table t_unfit.outbox wait: it matches a pattern, but lacks").await?;
+        succeeds(&rig, &["init"]).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_holds_back_only_its_own_table() -> Result<()> {
+    let insert = |tenant: &str, kind: &str| {
+        format!(
+            "INSERT INTO {tenant}.outbox (aggregate_type, aggregate_id, event_type, payload, headers)
+             VALUES ('order', '7', '{kind}', '1', '{}');",
+            if kind == "bad" { r#"{"Nats-Expected-Stream": "x"}"# } else { "{}" }
+        )
+    };
+    for store in ["postgres", "nats"] {
+        let mut rig = without_tenants("wal").await?;
+        rig.set("dead_letter.store", store)?;
+        rig.set("route.subject", "outbox.{schema}.{event_type}")?;
+        admit(&rig, "t_a").await?;
+        admit(&rig, "t_b").await?;
+        start(&mut rig).await?;
+        sql_on(&rig, &[insert("t_a", "bad"), insert("t_a", "parked"), insert("t_b", "first")].concat()).await?;
+        events(&rig, 1).await?;
+        // The next relay gets the keys from the store.
+        rig.relay()?.terminate(LIMIT)?;
+        sql_on(&rig, &[insert("t_a", "parked"), insert("t_b", "second")].concat()).await?;
+        sql_on(&rig, "DROP SCHEMA t_a CASCADE").await?;
+        start(&mut rig).await?;
+        let subjects = async |count| {
+            anyhow::Ok(events(&rig, count).await?.iter().map(|event| event.subject.to_string()).collect::<Vec<_>>())
+        };
+        assert_eq!(subjects(2).await?, ["outbox.t_b.first", "outbox.t_b.second"]);
+        let list = run_cli(&rig, &["dead-letters", "list"]).await?.out;
+        ensure!(list.contains("order/7 in t_a.outbox"), "{list}");
+        succeeds(&rig, &["dead-letters", "discard", "1", "--reason", "a test"]).await?;
+        assert_eq!(subjects(4).await?[2..], ["outbox.t_a.parked"; 2]);
+    }
+    Ok(())
+}
