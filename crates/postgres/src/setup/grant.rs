@@ -610,8 +610,8 @@ mod tests {
         assert_eq!(all[1], format!("GRANT USAGE ON SCHEMA \"waljet\" {to}"));
         assert_eq!(all[2], format!("GRANT SELECT, INSERT, UPDATE ON \"waljet\".\"checkpoint\" {to}"));
         assert_eq!(all[3], format!("GRANT SELECT, INSERT, UPDATE, DELETE ON \"waljet\".\"journal\" {to}"));
-        assert_eq!(all[13], format!("GRANT SELECT, DELETE ON \"public\".\"outbox\" {to}"));
-        assert_eq!(all.len(), 14);
+        assert_eq!(all[14], format!("GRANT SELECT, DELETE ON \"public\".\"outbox\" {to}"));
+        assert_eq!(all.len(), 15);
         let elsewhere = ProvisionOptions { checkpoint: false, dead_letters: false, ..options() };
         let all = statements(&relay_grants(&elsewhere, CleansUp::Not));
         assert_eq!(
