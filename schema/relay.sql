@@ -283,17 +283,21 @@ COMMENT ON TABLE waljet.earlier_rows IS 'The hashed ids of the rows that the rel
 COMMENT ON COLUMN waljet.earlier_rows.bucket IS 'The last 16 bits of these hashes.';
 
 CREATE TABLE waljet.covered_table (
-    slot        text   NOT NULL,
-    outbox_name text   NOT NULL,
-    outbox      oid    NOT NULL,
-    state       text   NOT NULL,
-    not_before  pg_lsn,
+    slot         text        NOT NULL,
+    outbox_name  text        NOT NULL,
+    outbox       oid         NOT NULL,
+    state        text        NOT NULL,
+    not_before   pg_lsn,
+    searched_at  timestamptz,
+    searched_xid xid8,
     PRIMARY KEY (slot, outbox_name)
 );
-COMMENT ON TABLE waljet.covered_table IS 'The outbox tables of a relay that has several.';
+COMMENT ON TABLE waljet.covered_table IS 'The outbox tables and the patterns of a relay that has several tables.';
 COMMENT ON COLUMN waljet.covered_table.outbox IS 'The OID by which the checkpoint lists the table. It stays after the table was dropped.';
-COMMENT ON COLUMN waljet.covered_table.state IS 'covered, waiting, or why the rows of a new table may be published: empty, added or returned.';
+COMMENT ON COLUMN waljet.covered_table.state IS 'pattern, covered, waiting, or why the rows of a new table may be published: empty, added or returned.';
 COMMENT ON COLUMN waljet.covered_table.not_before IS 'A new table is read once the checkpoint has passed its excluded rows, which end here.';
+COMMENT ON COLUMN waljet.covered_table.searched_at IS 'The last search for a pattern, or the one before a waiting table was found. Older rows need a decision.';
+COMMENT ON COLUMN waljet.covered_table.searched_xid IS 'The first transaction that had not ended before that search.';
 
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.

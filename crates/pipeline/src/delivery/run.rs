@@ -200,7 +200,7 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
         };
         match &result {
             Ok(_) => Box::pin(checkpoint_writer.save_final()).await,
-            Err(fault) if fault.action == Action::Gap => {
+            Err(fault) if fault.action == Action::Gap && fault.code != error::TABLES_CHANGED => {
                 Box::pin(checkpoint_writer.finish_journal()).await;
                 Box::pin(checkpoint_writer.record_gap(fault)).await;
             }
