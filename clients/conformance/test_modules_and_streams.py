@@ -1,4 +1,4 @@
-"""Replacing pollers with more than one table or stream, by the guide and by the commands that `config detect` prints."""
+"""Replacing pollers with several tables or streams, by the guide and by the commands that `config detect` prints."""
 
 import itertools
 import json
@@ -25,6 +25,8 @@ numbers = itertools.count(1)
 @pytest.fixture
 def team() -> Iterator[Team]:
     with team_with_poller() as team:
+        # Other programs of this machine may have the ports that `detect` writes.
+        team.variables["WALJET_ADMIN__LISTEN"] = "off"
         team.sql("DROP TABLE outbox")
         team.add_stream("BILLING", "billing.>")
         team.add_stream("SHIPPING", "shipping.>")
@@ -89,8 +91,10 @@ def refusal(team: Team, command: str) -> str:
     return output
 
 
-@pytest.mark.parametrize("prefix", ["orders.billing", "billing"], ids=["same stream", "own stream"])
-def test_two_modules_move_one_after_the_other(team: Team, prefix: str) -> None:
+@pytest.mark.parametrize("way", ["same stream", "own stream", "both tables named"])
+def test_two_modules_move_one_after_the_other(team: Team, way: str) -> None:
+    prefix = "billing" if way == "own stream" else "orders.billing"
+
     def poller(subject: str, name: str) -> Callable[[Row], Message]:
         return lambda row: (f"{subject}.{row['event_type']}", {"Nats-Msg-Id": f"{name}-{row['id']}"}, row["payload"])
 
@@ -109,7 +113,8 @@ def test_two_modules_move_one_after_the_other(team: Team, prefix: str) -> None:
     with (team.folder / "waljet.toml").open("a") as file:
         print('\n[retention]\nkeep = "30d"', file=file)
 
-    report = detect(team, *shown("--table billing.outbox"))
+    both = "waljet config detect --table orders.outbox --table billing.outbox > waljet.toml"
+    report = detect(team, both if way == "both tables named" else shown("--table billing.outbox")[0])
     *_, init, run = printed(report)
     if prefix == "billing":
         commands = shown("init --config billing.toml")
@@ -117,6 +122,13 @@ def test_two_modules_move_one_after_the_other(team: Team, prefix: str) -> None:
         assert "--config FILE" in report
         team.run(commands[0])
         team.start(commands[1])
+    elif way == "both tables named":
+        statement = re.search(r"ALTER PUBLICATION .*?;", refusal(team, init))
+        assert statement
+        team.sql(statement[0])
+        team.run(init)
+        assert relay.stop() == 0
+        team.start(run)
     else:
         assert shown("mv billing.toml")[1:] == [init, run], report
         (team.folder / "empty.toml").touch()
@@ -165,8 +177,11 @@ def test_a_table_moves_to_three_relays_and_the_cleanup_waits_for_all(team: Team,
     assert printed(team.run("waljet config detect")) == sorted(line.split(" > ")[0] for line in detections)
     for detection, init in zip(detections, inits, strict=True):
         report = detect(team, detection)
-        assert "drop the rows of 8 paired messages" in report and "warning" not in report, report
+        assert "drop the rows of 8 paired messages" in report, report
+        assert "no pair covers" not in report and "dead letters" not in report, report
         assert re.sub(r" --config \S+", "", init) in printed(report), report
+    configs = [(team.folder / detection.split(" > ")[1]).read_text() for detection in detections]
+    assert len({port for config in configs for port in re.findall(r"(?m)^listen = .*", config)}) == 3
     for init in inits:
         team.run(init)
         outbox.write(*STREAMS)
@@ -178,7 +193,9 @@ def test_a_table_moves_to_three_relays_and_the_cleanup_waits_for_all(team: Team,
     team.run("waljet wait --config orders.toml")
     for command in "init --skip-existing", "check", "run --catch-up":
         assert "[second-relay]" in refusal(team, f"waljet {command} --config orders.toml --slot second")
-    assert ("second",) not in team.sql("SELECT slot FROM waljet.checkpoint UNION SELECT slot_name FROM pg_replication_slots")
+    assert ("second",) not in team.sql(
+        "SELECT slot FROM waljet.checkpoint UNION SELECT slot_name FROM pg_replication_slots"
+    )
 
     # The first relay cleans up, while the last one is stopped.
     assert [relay.stop() for relay in (relays[0], relays[2])] == [0, 0]
@@ -204,7 +221,11 @@ def test_a_table_moves_to_three_relays_and_the_cleanup_waits_for_all(team: Team,
 def test_tenants_share_one_section_whose_subject_has_their_schema(team: Team) -> None:
     def poller(schema: str) -> Callable[[Row], Message]:
         def message(row: Row) -> Message:
-            return f"orders.{schema}.{row['event_type']}", {"Nats-Msg-Id": f"{schema}.outbox:{row['id']}"}, row["payload"]
+            return (
+                f"orders.{schema}.{row['event_type']}",
+                {"Nats-Msg-Id": f"{schema}.outbox:{row['id']}"},
+                row["payload"],
+            )
 
         return message
 

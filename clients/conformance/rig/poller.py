@@ -47,6 +47,7 @@ def _in_background(loop: Callable[[threading.Event], object]) -> Iterator[None]:
 class Team:
     def __init__(self, folder: Path, cleanup: contextlib.ExitStack) -> None:
         self.folder, self._cleanup = folder, cleanup
+        self.variables: dict[str, str] = {}
         self._numbers, self._processes = itertools.count(1), itertools.count(1)
         postgres = Postgres(folder, program("WALJET_PG_BIN"), from_template=True)
         cleanup.callback(postgres.crash)
@@ -125,7 +126,7 @@ class Team:
         """Starts a line of the shell whose first word is `waljet`."""
         assert command.startswith("waljet "), command
         line = f"exec {shlex.quote(str(program('WALJET_PROGRAM')))}{command.removeprefix('waljet')}"
-        variables = without_relay() | {"DATABASE_URL": self._database_url, "NATS_URL": self._nats_url}
+        variables = without_relay() | {"DATABASE_URL": self._database_url, "NATS_URL": self._nats_url} | self.variables
         process = Process(self.folder / f"waljet-{next(self._processes)}", ["/bin/sh", "-c", line], variables=variables)
         self._cleanup.callback(process.kill)
         return process
