@@ -200,7 +200,7 @@ async fn check(
         Err(failure) if failure.exit == Exit::Usage => return Err(failure),
         start => start,
     };
-    if let Some(fault) = second_relay::find(relay).await {
+    if let Some(fault) = second_relay::find(relay, &waljet_postgres::SharedControlConnection::default()).await {
         Box::pin(can_start::stop_or_warn(relay, request, vec![fault], reporter)).await?;
     }
     let (slot_check, outbox_check) =

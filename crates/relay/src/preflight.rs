@@ -63,7 +63,6 @@ impl Preflight {
             }
             if was_reached(&postgres) {
                 postgres.extend(clean_up);
-                postgres.extend(second_relay::find(config).await.map(|fault| Check::fault("other relays", fault)));
                 postgres.extend(coverage::faults(config, &config.source.changes).map(|(_, fault)| {
                     let what = format!("{} [{}]", fault.message, fault.code);
                     Check::warning("outbox tables", what, fault.advice.unwrap_or_default())
@@ -238,16 +237,18 @@ fn find_fault<'a>(checks: &'a mut [Check], codes: &[Code]) -> Option<&'a mut Fau
     })
 }
 
-/// Checks the stores that are in the database, over the `shared` connection.
+/// Checks the stores that are in the database, and looks for a second relay, over the `shared` connection.
 async fn in_database(config: &RelayOptions, shared: SharedControlConnection) -> Vec<Check> {
-    let ((checkpoint, letters), journal) = tokio::join!(
+    let ((checkpoint, letters), journal, second) = tokio::join!(
         Box::pin(check_stores(config, ServerKind::Database, &shared)),
         Box::pin(journal::check_access(config, Some(SharedConnection::Control(shared.clone())))),
+        second_relay::find(config, &shared),
     );
     // The journal's tables are created and granted together with the checkpoint's. If the checkpoint's check has
     // failed, the journal's would report the same cause again.
     let journal = journal.filter(|_| matches!(checkpoint, Some(Check { finding: Finding::Good(_), .. })));
-    [checkpoint, letters, journal].into_iter().flatten().collect()
+    let second = second.map(|fault| Check::fault("other relays", fault));
+    [checkpoint, letters, journal, second].into_iter().flatten().collect()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

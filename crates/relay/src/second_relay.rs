@@ -10,19 +10,20 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::error::DROP_SLOT_WARNING;
+use waljet_postgres::SharedControlConnection;
 use waljet_postgres::installation::RelayState;
 
 use crate::error::SECOND_RELAY;
 use crate::{Call, RelayOptions, takeover};
 
 /// Returns the fault if this would be the second relay. Other checks report checkpoints that cannot be read.
-pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
+pub fn find<'a>(config: &'a RelayOptions, shared: &'a SharedControlConnection) -> Call<'a, Option<Fault>> {
     Box::pin(async move {
         if config.has_own_broker {
             return None;
         }
         let (slot, stream) = (&config.source.slot, &config.stream.stream);
-        let mut relays = RelayState::all(&config.source.connect).await.ok()?;
+        let mut relays = RelayState::all(&config.source.connect, shared).await.ok()?;
         relays.retain(|relay| relay.stream.as_ref() == Some(stream));
         let own = relays.iter().find(|relay| relay.slot == *slot);
         let tables: HashSet<_> = config.source.tables.iter().map(|table| &table.name).collect();

@@ -13,7 +13,7 @@ use waljet_fault::{Fault, hint};
 use waljet_jetstream::ExistingStream;
 use waljet_job::halt;
 use waljet_postgres::installation::RelayState;
-use waljet_postgres::{TableName, TableSample};
+use waljet_postgres::{SharedControlConnection, TableName, TableSample};
 use waljet_relay::RelayOptions;
 
 use super::setting::Setting;
@@ -44,7 +44,8 @@ pub(super) struct Relays<'a> {
 impl<'a> Relays<'a> {
     /// A role that may only read the outbox sees no relay.
     pub(super) async fn read(options: &'a RelayOptions) -> Self {
-        let mut all = Box::pin(RelayState::all(&options.source.connect)).await.unwrap_or_default();
+        let shared = SharedControlConnection::default();
+        let mut all = Box::pin(RelayState::all(&options.source.connect, &shared)).await.unwrap_or_default();
         all.retain(|relay| relay.stream.is_some() && (relay.has_slot || relay.polls));
         Self { options, all }
     }

@@ -11,6 +11,7 @@ use super::coverage;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::flag;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::protocol;
 use crate::options::TableName;
 use crate::source::polling::is_owned;
@@ -54,12 +55,15 @@ pub struct RelayState {
 }
 
 impl RelayState {
-    /// Reads all relays, in the order of their slots.
+    /// Reads all relays, in the order of their slots. If `shared` has a connection, it saves a login.
     ///
     /// # Errors
     ///
     /// The role may not read the checkpoints, or any fault of the connection.
-    pub async fn all(connect: &ConnectOptions) -> Result<Vec<Self>, Fault> {
+    pub async fn all(connect: &ConnectOptions, shared: &SharedControlConnection) -> Result<Vec<Self>, Fault> {
+        if let Some(control) = shared.current() {
+            return Self::read(&control).await;
+        }
         let control = connect.acquire().await?;
         let all = Self::read(&control).await?;
         control.keep_open();
