@@ -290,14 +290,18 @@ CREATE TABLE waljet.covered_table (
     not_before   pg_lsn,
     searched_at  timestamptz,
     searched_xid xid8,
+    id_name      text,
+    key_scope    text,
     PRIMARY KEY (slot, outbox_name)
 );
 COMMENT ON TABLE waljet.covered_table IS 'The outbox tables and the patterns of a relay that has several tables.';
 COMMENT ON COLUMN waljet.covered_table.outbox IS 'The OID by which the checkpoint lists the table. It stays after the table was dropped.';
-COMMENT ON COLUMN waljet.covered_table.state IS 'pattern, covered, waiting, or why the rows of a new table may be published: empty, added or returned.';
+COMMENT ON COLUMN waljet.covered_table.state IS 'pattern, covered, former, waiting, or why the rows of a new table may be published: empty, added or returned.';
 COMMENT ON COLUMN waljet.covered_table.not_before IS 'A new table is read once the checkpoint has passed its excluded rows, which end here.';
 COMMENT ON COLUMN waljet.covered_table.searched_at IS 'The last search for a pattern, or the one before a waiting table was found. Older rows need a decision.';
 COMMENT ON COLUMN waljet.covered_table.searched_xid IS 'The first transaction that had not ended before that search.';
+COMMENT ON COLUMN waljet.covered_table.id_name IS 'For a table that has matched a pattern: the name in front of its numeric ids. No other table gets it.';
+COMMENT ON COLUMN waljet.covered_table.key_scope IS 'For such a table: what sets its ordering keys apart. NULL if it was configured by name before.';
 
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.

@@ -70,6 +70,7 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
         let mut relay = config.relay.clone();
         let database = if let Scope::Database(database) = scope { &**database } else { &relay.source.connect };
         relay.source.connect = database.named(APPLICATION_NAME);
+        let relay = waljet_relay::patterns::expand(&relay).await?;
         let (installation, contents) = inspect(&relay).await.map_err(with_owner_hint)?;
         let starts_relay = contents.has_relay && matches!(scope, Scope::Configured);
         if matches!(scope, Scope::Configured | Scope::Dev { starts_nats: false } | Scope::Serve { starts_nats: false })

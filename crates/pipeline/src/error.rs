@@ -300,7 +300,8 @@ pub const CODES: &[(Code, &str)] = &[
         "Rows were written to the outbox table under a name that differs from `outbox.table`, and the relay confirms \
          nothing after them. The table was renamed or moved to another schema while the relay was running. Either set \
          `outbox.table` to the new name and restart the relay, or rename the table back. In both cases, the relay \
-         publishes the waiting rows.",
+         publishes the waiting rows. A polling relay also waits like this if a table with unpublished rows gets a name \
+         that no pattern matches.",
     ),
     (
         TABLES_CHANGED,

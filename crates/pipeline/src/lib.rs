@@ -95,7 +95,8 @@ pub(crate) use message::event::OutboxEvent;
 pub use message::event_id::EventIds;
 pub use message::header_lines::Headers;
 pub use message::options::{
-    CloudEventMode, CloudEventOptions, Columns, FromColumn, HeaderOptions, OutboxOptions, OutboxTable, constant,
+    CloudEventMode, CloudEventOptions, Columns, FromColumn, HeaderOptions, OutboxOptions, OutboxTable, TableIdentity,
+    constant,
 };
 pub use message::outbound::OutboundMessage;
 pub use message::outbox::{EventError, PackedRow, RawEvent};

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
-use waljet_pipeline::{Columns, OutboxTable};
+use waljet_pipeline::{Columns, OutboxTable, TableIdentity};
 
 use crate::connect::options::ConnectOptions;
 use crate::error::{CONNECT_OPTIONS, PRIVILEGE, hint_for};
@@ -76,6 +76,8 @@ pub struct Patterns {
     pub all: Vec<TablePattern>,
     /// The matching tables, including those that the relay leaves out.
     pub matched: HashMap<TableName, Oid>,
+    /// What their events are known by.
+    pub identities: HashMap<TableName, TableIdentity>,
     /// When the search began.
     pub searched: Moment,
 }
@@ -140,6 +142,8 @@ pub enum Unread {
     TooMany,
     /// It is new, and the role may not read it.
     Unreadable,
+    /// It is new, and another session's lock keeps its rows from being examined.
+    Locked,
     /// It is new, and has rows that an operator has to decide on.
     Undecided,
     /// It is new, and the slot has yet to pass rows that the operator has excluded.

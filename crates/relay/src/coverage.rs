@@ -82,6 +82,21 @@ pub fn without(config: &RelayOptions, changes: &TableChanges, reasons: &[Unread]
     narrowed(config, changes)
 }
 
+/// Returns the options without the tables that match a pattern and are covered already.
+pub fn without_known_matches(config: &RelayOptions) -> RelayOptions {
+    let source = &config.source;
+    let is_known = |name: &&TableName| source.patterns.matched.contains_key(*name) && !source.changes.is_pending(name);
+    let known = source.tables.iter().map(|table| &table.name).filter(is_known);
+    // One of them stays, since some checks treat a relay without tables differently.
+    let unread: Vec<_> = known.skip(1).map(|name| (name.clone(), Unread::Dropped)).collect();
+    if unread.is_empty() {
+        return config.clone();
+    }
+    let mut fewer = narrowed(config, TableChanges { unread, ..TableChanges::default() });
+    fewer.source.changes = source.changes.clone();
+    fewer
+}
+
 /// Returns why each unread table is left out.
 pub fn faults<'a>(config: &'a RelayOptions, changes: &'a TableChanges) -> impl Iterator<Item = (Unread, Fault)> + 'a {
     changes.unread.iter().map(|(name, unread)| (*unread, explain(&config.source, name, *unread)))

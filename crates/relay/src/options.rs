@@ -166,8 +166,11 @@ impl RelayOptions {
     /// Returns the names of the outbox tables, for people. Patterns stand for their tables, unless there are only a few.
     pub fn table_names(&self) -> String {
         let lists_all = (1..=MAX_LISTED_TABLES).contains(&self.outbox.tables.len());
-        let tables =
-            self.outbox.tables.iter().filter(|table| lists_all || !self.outbox.matched.contains(&table.to_string()));
+        let tables = self
+            .outbox
+            .tables
+            .iter()
+            .filter(|table| lists_all || !self.outbox.matched.contains_key(&table.to_string()));
         let patterns = self.outbox.patterns.iter().filter(|_| !lists_all);
         tables.chain(patterns).map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }

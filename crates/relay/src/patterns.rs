@@ -6,7 +6,8 @@
 use std::collections::HashMap;
 
 use waljet_fault::Fault;
-use waljet_pipeline::OutboxTable;
+use waljet_pipeline::{OutboxTable, TableIdentity};
+use waljet_postgres::installation::coverage::identities;
 use waljet_postgres::installation::patterns::{Search, search};
 use waljet_postgres::{PolledTable, SourceTable, TableName, TablePattern};
 
@@ -18,7 +19,8 @@ pub fn expand(config: &RelayOptions) -> Call<'_, Result<RelayOptions, Fault>> {
         let mut config = without_matches(config);
         if !config.source.patterns.is_empty() {
             let found = search(&config.source).await?;
-            add_matches(&mut config, found);
+            let identities = identities(&config.source, &found.tables).await?;
+            add_matches(&mut config, found, identities);
         }
         Ok(config)
     })
@@ -29,7 +31,7 @@ pub fn with_tables(config: &RelayOptions, tables: &[TableName]) -> RelayOptions 
     let mut config = without_matches(config);
     let is_named = |table: &&TableName| config.source.tables.iter().any(|named| named.name == **table);
     let found = Search::assuming(tables.iter().filter(|table| !is_named(table)));
-    add_matches(&mut config, found);
+    add_matches(&mut config, found, HashMap::new());
     config
 }
 
@@ -53,13 +55,17 @@ pub fn without_matches(config: &RelayOptions) -> RelayOptions {
         polled.retain(|table| !table.name.is_pattern() && !matched.contains_key(&table.name));
     }
     let names = std::mem::take(&mut outbox.matched);
-    outbox.unread.retain(|table| !names.contains(&table.to_string()));
+    outbox.unread.retain(|table| !names.contains_key(&table.to_string()));
     source.changes.unread.retain(|(name, _)| !matched.contains_key(name));
     source.changes.pending.retain(|(name, _)| !matched.contains_key(name));
     config
 }
 
-fn add_matches(config: &mut RelayOptions, Search { tables, began }: Search) {
+fn add_matches(
+    config: &mut RelayOptions,
+    Search { tables, began }: Search,
+    mut identities: HashMap<TableName, TableIdentity>,
+) {
     let RelayOptions { source, outbox, assumed, .. } = config;
     let mut matched = HashMap::new();
     for (table, oid) in tables {
@@ -74,9 +80,10 @@ fn add_matches(config: &mut RelayOptions, Search { tables, began }: Search) {
         }
         source.tables.push(SourceTable { name: table.clone(), ..pattern.table.clone() });
         assumed.push(pattern.assumed.clone());
-        outbox.matched.insert(options.to_string());
+        let identity = identities.entry(table.clone()).or_insert_with(|| TableIdentity::named(options.to_string()));
+        outbox.matched.insert(options.to_string(), identity.clone());
         outbox.tables.push(options);
         matched.insert(table, oid);
     }
-    (source.patterns.matched, source.patterns.searched) = (matched, began);
+    (source.patterns.matched, source.patterns.identities, source.patterns.searched) = (matched, identities, began);
 }

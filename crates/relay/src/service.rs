@@ -86,6 +86,8 @@ pub struct RelayService<'a> {
     repair_target: Option<RepairTarget>,
     /// Whether the plan of `waljet repair` has said that the lost events get their old sequences.
     keeps_sequences: bool,
+    /// Whether the checks before a start have seen the tables of the patterns, apart from the new ones.
+    has_checked_tables: bool,
     process: ProcessState,
     handle: RelayHandle,
 }
@@ -106,6 +108,7 @@ impl<'a> RelayService<'a> {
             has_started: AtomicBool::new(false),
             repair_target: None,
             keeps_sequences: false,
+            has_checked_tables: false,
             process,
             handle,
         })

@@ -4,8 +4,8 @@ use anyhow::{Result, ensure};
 use waljet_integration::{LIMIT, fails, good, newest, run_cli, sql_on, until_true};
 use waljet_testbed::Rig;
 
-use super::events;
 use super::tables::{configure, create, has, publish, status_says, succeeds, until_passed, with_tenants, write};
+use super::{events, header};
 
 const SOURCES: [&str; 2] = ["wal", "poll"];
 
@@ -49,7 +49,7 @@ async fn a_relay_runs_before_its_first_tenant_and_after_its_last() -> Result<()>
         has(&rig, &[("t_a", &[1, 2])]).await?;
 
         sql_on(&rig, "DROP SCHEMA t_a CASCADE").await?;
-        until_true(&rig, "NOT EXISTS (SELECT FROM waljet.covered_table WHERE state <> 'pattern')").await?;
+        until_true(&rig, "NOT EXISTS (SELECT FROM waljet.covered_table WHERE state = 'covered')").await?;
         status_says(&rig, 0, "").await?;
         good(&rig).await?;
         admit(&rig, "t_b").await?;
@@ -132,6 +132,61 @@ async fn neither_a_rename_nor_an_unfit_table_holds_up_a_tenant() -> Result<()> {
         succeeds(&rig, &["init"]).await?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn numeric_ids_outlast_a_pattern_and_a_rename_and_never_repeat() -> Result<()> {
+    let mut rig = newest().await?;
+    sql_on(&rig, &succeeds(&rig, &["schema", "outbox"]).await?).await?;
+    rig.set("outbox.columns.id", "seq")?;
+    let create = async |rig: &Rig, tenant: &str| {
+        create(rig, tenant).await?;
+        sql_on(rig, &format!("ALTER TABLE {tenant}.outbox ADD UNIQUE (seq)")).await
+    };
+    create(&rig, "t_named").await?;
+    rig.set("outbox.table", "t_named.outbox")?;
+    rig.up().await?;
+    write(&rig, "t_named", &[1]).await?;
+    until_passed(&rig, "t_named").await?;
+    rig.relay()?.terminate(LIMIT)?;
+    rig.set("outbox.table", "t_*.outbox")?;
+    create(&rig, "t_a").await?;
+    succeeds(&rig, &["init"]).await?;
+    start(&mut rig).await?;
+    write(&rig, "t_a", &[1]).await?;
+    events(&rig, 2).await?;
+
+    sql_on(&rig, "ALTER SCHEMA t_a RENAME TO t_b").await?;
+    create(&rig, "t_a").await?;
+    publish(&rig, "t_a").await?;
+    for tenant in ["t_named", "t_b", "t_a"] {
+        write(&rig, tenant, &[2]).await?;
+    }
+    let mut ids: Vec<_> =
+        events(&rig, 5).await?.iter().map(|event| header(event, "Nats-Msg-Id").unwrap().to_owned()).collect();
+    ids.sort();
+    ensure!(ids[2].starts_with("t_a.outbox#") && ids[2].ends_with(":1"), "{ids:?}");
+    assert_eq!([&ids[0], &ids[1], &ids[3], &ids[4]], ["1", "2", "t_a.outbox:1", "t_a.outbox:2"]);
+    succeeds(&rig, &["wait"]).await?;
+    succeeds(&rig, &["verify"]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn polling_stops_if_a_table_leaves_its_pattern_with_unpublished_rows() -> Result<()> {
+    let mut rig = without_tenants("poll").await?;
+    admit(&rig, "t_a").await?;
+    start(&mut rig).await?;
+    write(&rig, "t_a", &[1]).await?;
+    until_passed(&rig, "t_a").await?;
+    rig.relay()?.terminate(LIMIT)?;
+    write(&rig, "t_a", &[2]).await?;
+    sql_on(&rig, "ALTER SCHEMA t_a RENAME TO archive").await?;
+    rig.start_relay()?;
+    status_says(&rig, 3, "with table = \"archive.outbox\"").await?;
+    rig.relay()?.kill()?;
+    configure(&mut rig, &["archive"])?;
+    start(&mut rig).await?;
+    has(&rig, &[("t_a", &[1, 2])]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

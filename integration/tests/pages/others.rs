@@ -73,6 +73,7 @@ impl Examples {
         terminal.run("waljet init --consumer")?;
         sql_on(&rig, waljet_consumer::SCHEMA).await?;
         let sql = "CREATE ROLE billing;
+                   CREATE ROLE waljet;
                    CREATE ROLE watcher;
                    CREATE ROLE dispatcher;
                    ALTER TABLE waljet.dead_letter ALTER number RESTART 17;

@@ -66,7 +66,7 @@ impl AddedRows {
                 None => {}
             }
             let is_open = |unread: Unread| match unread {
-                Unread::Dropped | Unread::Scheduled => false,
+                Unread::Dropped | Unread::Scheduled | Unread::Locked => false,
                 Unread::Undecided => !self.has_answer,
                 _ => true,
             };

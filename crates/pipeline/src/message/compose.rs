@@ -254,8 +254,7 @@ impl Composer {
             }
             lines += 1;
         }
-        let key =
-            OrderingKey::of(event.aggregate_type, event.aggregate_id).within(origin.is_matched.then_some(&origin.name));
+        let key = OrderingKey::of(event.aggregate_type, event.aggregate_id).within(origin.key_scope.as_deref());
         // The id is the value of the first header line.
         let id_start = headers::MSG_ID.len() + ": ".len();
         let id_range = id_start..id_start + event.id.len();

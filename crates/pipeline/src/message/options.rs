@@ -1,6 +1,6 @@
 //! The tables and messages that contain events, and the headers that are sent.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::message::column_template::{ColumnTemplate, HeaderTemplate};
@@ -19,8 +19,8 @@ pub struct OutboxOptions {
     pub is_first_unread: bool,
     /// The patterns, once `tables` and `unread` have the matching tables in their place.
     pub patterns: Vec<OutboxTable>,
-    /// The names of those tables.
-    pub matched: BTreeSet<String>,
+    /// Those tables, by their names.
+    pub matched: BTreeMap<String, TableIdentity>,
     /// The prefix of the `pg_logical_emit_message` messages that are events; `None` if there are none.
     pub message_prefix: Option<String>,
     /// Additional members of such messages that are used in subjects or headers, like [`Columns::further`].
@@ -38,15 +38,19 @@ impl OutboxOptions {
         match table.id_prefix.as_deref() {
             Some("") => EventIds::Plain,
             Some(prefix) => EventIds::All(prefix.to_owned()),
-            None if first.is_none_or(is_same) && !self.is_matched(table) => EventIds::Plain,
-            None => EventIds::of_several(&table.to_string()),
+            None => match self.matched.get(&table.to_string()) {
+                Some(identity) if identity.id_name.is_empty() => EventIds::Plain,
+                Some(identity) => EventIds::of_several(&identity.id_name),
+                None if first.is_none_or(is_same) && !table.is_pattern() => EventIds::Plain,
+                None => EventIds::of_several(&table.to_string()),
+            },
         }
     }
 
     /// Returns whether a table is configured through a pattern, or is one.
     #[must_use]
     pub fn is_matched(&self, table: &OutboxTable) -> bool {
-        table.is_pattern() || self.matched.contains(&table.to_string())
+        table.is_pattern() || self.matched.contains_key(&table.to_string())
     }
 
     /// Returns whether any table is configured through a pattern, even if none matches now.
@@ -86,6 +90,23 @@ impl OutboxOptions {
         }
         add(&mut self.message_members, &columns);
         self
+    }
+}
+
+/// What the events of a table that matches a pattern are known by. It outlasts a rename, and no later table gets it.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
+pub struct TableIdentity {
+    /// The name in front of its numeric ids; empty if they have none.
+    pub id_name: String,
+    /// What sets its ordering keys apart from those of other tables. `None` if it was configured by name before.
+    pub key_scope: Option<String>,
+}
+
+impl TableIdentity {
+    /// Returns the identity of a table that first appears under this name.
+    #[must_use]
+    pub fn named(name: String) -> Self {
+        Self { key_scope: Some(name.clone()), id_name: name }
     }
 }
 

@@ -72,10 +72,10 @@ impl<T> RawEvent<T> {
 }
 
 impl RawEvent {
-    /// Returns the context of an event whose table matches a pattern, without additional columns.
+    /// Returns the context of an event that has only this table.
     #[must_use]
-    pub fn context_of_match(table: &str) -> Bytes {
-        Context { table: Some(table.to_owned()), is_matched: true, columns: Vec::new() }.to_json()
+    pub fn context_of(table: &str) -> Bytes {
+        Context { table: Some(table.to_owned()), ..Context::default() }.to_json()
     }
 }
 
@@ -155,10 +155,10 @@ impl<T: AsRef<[u8]>> RawEvent<T> {
         Context::parse(self.context.as_ref()?.as_ref())?.table.filter(|table| !table.starts_with("message:"))
     }
 
-    /// Returns the table if it is a part of the ordering key, because it matches a pattern.
+    /// Returns the table's part of the ordering key: see [`TableIdentity`](crate::TableIdentity).
     #[must_use]
     pub fn key_scope(&self) -> Option<String> {
-        Context::parse(self.context.as_ref()?.as_ref()).filter(|context| context.is_matched)?.table
+        Context::parse(self.context.as_ref()?.as_ref())?.key_scope
     }
 
     /// Returns the digest of the event id, if the row has one.

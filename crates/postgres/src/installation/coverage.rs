@@ -22,132 +22,32 @@
 //!
 //! Release 0.7.0 would apply the snapshot to a new table, so a mark (see `schema/README.md`) stops it while there is one.
 
+mod identities;
+mod records;
+
 use std::collections::{HashMap, HashSet};
 
-use serde::Deserialize;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_pgoutput::Oid;
-use waljet_pipeline::error::EXISTING_ROWS;
-use waljet_pipeline::poll::POLLED;
-use waljet_schema::dollar_quoted;
+use waljet_pipeline::error::{EXISTING_ROWS, OUTBOX_RENAMED};
 
+pub use self::identities::identities;
+pub(crate) use self::records::TABLE;
+use self::records::{CONTEXT, COVERED, FORMER, PATTERN, PENDING, Record, Stored, WAITING, as_owner, mark_sql, upsert};
 use super::earlier_rows::Recording;
 use super::existing_rows::IS_READABLE;
 use super::patterns::{self, Candidate};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::row::{flag, parsed, text};
-use crate::error::{self, COLUMN_MISSING, POLL_XID, PRIVILEGE, PUBLICATION_TABLE, TABLE_MISSING, hint_own_tables};
+use crate::connect::server_error::ServerError;
+use crate::error::{COLUMN_MISSING, POLL_XID, PRIVILEGE, PUBLICATION_TABLE, TABLE_MISSING};
 use crate::options::{Moment, Pending, SourceOptions, SourceTable, TableChanges, TableName, Unread};
 use crate::outbox::time_zone::ColumnTypes;
 use crate::setup::polling::objects::is_prepared;
 use crate::setup::publication::{NO_TABLES, Published, tables_of};
 use crate::sql::{array_literal, quote_ident, quote_literal};
-
-/// The table of the records, in schema `waljet`.
-pub(crate) const TABLE: &str = "covered_table";
-
-const CONTEXT: &str = "compare the outbox tables with those of the checkpoint";
-
-/// A row of `waljet.covered_table`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-struct Record {
-    name: String,
-    oid: u32,
-    /// [`COVERED`], [`WAITING`], [`PATTERN`], or the name of a [`Pending`].
-    state: String,
-    /// Whether the checkpoint has yet to reach `not_before`.
-    is_early: bool,
-    /// The last recorded search for a pattern, or the one before a waiting table was found.
-    search: Option<Moment>,
-}
-
-const COVERED: &str = "covered";
-/// A new table that may not be read yet. Its record only serves to notice that it is dropped, and replaces no other.
-const WAITING: &str = "waiting";
-/// A pattern. Its OID is that of `waljet.covered_table` itself, which changes if the database is restored from a dump.
-const PATTERN: &str = "pattern";
-const PENDING: [(&str, Pending); 3] =
-    [("empty", Pending::Empty), ("added", Pending::Added), ("returned", Pending::Returned)];
-
-impl Record {
-    fn new(table: &TableName, oid: u32, state: &str) -> Self {
-        Self { name: table.quoted(), oid, state: state.to_owned(), is_early: false, search: None }
-    }
-
-    fn pending(&self) -> Option<Pending> {
-        PENDING.iter().find(|(name, _)| *name == self.state).map(|(_, pending)| *pending)
-    }
-}
-
-/// What schema `waljet` has about the tables of a relay.
-#[derive(Debug, Deserialize)]
-struct Stored {
-    /// The fingerprint of the publication, or [`POLLED`]. `None` before the relay has a checkpoint that lists tables.
-    publication: Option<String>,
-    /// The OIDs of the polled tables.
-    polled: Option<Vec<u32>>,
-    records: Vec<Record>,
-    #[serde(skip)]
-    patterns: Vec<Record>,
-    /// The OID of `waljet.covered_table`.
-    own_oid: u32,
-    has_mark: bool,
-}
-
-impl Stored {
-    /// Returns `None` if the tables do not exist.
-    async fn read(control: &ControlConnection, slot: &str) -> Result<Option<Self>, Fault> {
-        let sql = format!(
-            "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = {0} AND attname = 'tables') AS may_poll \
-             WHERE {0} IS NOT NULL AND {1} IS NOT NULL",
-            TableName::new("waljet", "checkpoint").oid(),
-            TableName::new("waljet", TABLE).oid()
-        );
-        let Some(schema) = control.rows(CONTEXT, &sql).await?.pop() else { return Ok(None) };
-        let sql = format!(
-            "SELECT json_build_object('publication', publication, 'polled', array_remove({}::oid[], NULL)::bigint[], 'records', ARRAY( \
-               SELECT json_build_object('name', outbox_name, 'oid', outbox::bigint, 'state', state, \
-                 'is_early', (not_before > confirmed_lsn) IS TRUE, 'search', CASE WHEN searched_at IS NOT NULL THEN \
-                   json_build_object('at', searched_at, 'xid', searched_xid::text::numeric) END) \
-               FROM waljet.{TABLE} WHERE slot = own.slot), 'own_oid', 'waljet.{TABLE}'::regclass::oid::bigint, \
-             'has_mark', EXISTS (SELECT FROM pg_proc WHERE proname = {}::name \
-               AND pronamespace = to_regnamespace('waljet'))) \
-             FROM (SELECT {}::text AS slot) own LEFT JOIN waljet.checkpoint USING (slot)",
-            if flag(&schema, "may_poll") { "tables" } else { "NULL" },
-            quote_literal(&mark_name(slot)),
-            quote_literal(slot)
-        );
-        let Some(json) = as_owner(control, &sql).await? else { return Ok(None) };
-        let mut stored: Self = serde_json::from_str(&json).map_err(error::protocol)?;
-        stored.patterns = stored.records.extract_if(.., |record| record.state == PATTERN).collect();
-        Ok(Some(stored))
-    }
-
-    /// Returns the OIDs of the covered tables, in the order of the last configuration.
-    fn listed(&self) -> Vec<u32> {
-        if self.publication.as_deref() == Some(POLLED) {
-            // A zero separates the tables from those that they have replaced.
-            return self.polled.iter().flatten().copied().filter(|oid| *oid != 0).collect();
-        }
-        tables_of(self.publication.as_deref().unwrap_or_default()).iter().map(|oid| oid.0).collect()
-    }
-
-    fn is_restored(&self) -> bool {
-        self.patterns.iter().any(|pattern| pattern.oid != self.own_oid)
-    }
-
-    fn pattern(&self, name: &TableName) -> Option<&Record> {
-        self.patterns.iter().find(|pattern| pattern.name == name.quoted())
-    }
-
-    /// Returns the last search that did not find a table. `None` if the table matched when its pattern was configured.
-    fn search_before(&self, pattern: &TableName, oid: u32) -> Option<&Moment> {
-        let waiting = self.records.iter().find(|record| record.oid == oid && record.state == WAITING);
-        waiting.or_else(|| self.pattern(pattern))?.search.as_ref()
-    }
-}
 
 /// A configured table in the catalog.
 #[derive(Clone, Copy)]
@@ -165,6 +65,8 @@ pub struct Coverage {
     outdated: Vec<Record>,
     /// The names of the records that describe no table any more.
     obsolete: Vec<String>,
+    /// The records that become [`FORMER`], each with the OID that it keeps.
+    former: Vec<(Record, u32)>,
     /// The fingerprint in the checkpoint, and the same without the dropped tables.
     fingerprints: Option<(String, String)>,
     /// Whether the mark has to be created or dropped.
@@ -202,15 +104,36 @@ impl Coverage {
 
     async fn compare(control: &ControlConnection, source: &SourceOptions, stored: &Stored) -> Result<Self, Fault> {
         let (found, listed) = (find(control, source).await?, stored.listed());
+        for (table, found) in source.tables.iter().zip(&found) {
+            let searched = source.patterns.matched.get(&table.name);
+            if searched.is_some_and(|oid| found.is_none_or(|found| found.oid != oid.0)) {
+                let what = format!("table {} was dropped or renamed a moment ago", table.name);
+                return Err(Fault::new(TABLE_MISSING, what).hint("repeat the command"));
+            }
+        }
         let configured: HashSet<u32> = found.iter().flatten().map(|found| found.oid).collect();
         let mut others: Vec<u32> = stored.records.iter().map(|record| record.oid).chain(listed.clone()).collect();
         others.retain(|oid| !configured.contains(oid));
-        let gone = gone(control, &others).await?;
+        let names = present_names(control, &others).await?;
+        let gone: HashSet<u32> = others.iter().copied().filter(|oid| !names.contains_key(oid)).collect();
         let (mut coverage, mut new) = (Self::default(), Vec::new());
         let forgets = !source.patterns.is_empty() && !stored.is_restored();
         let named: HashSet<String> = source.named_tables().map(TableName::quoted).collect();
-        let is_forgotten = |record: &&Record| forgets && gone.contains(&record.oid) && !named.contains(&record.name);
+        // Another process may have recorded a table that is newer than this one's search, so the catalog decides.
+        let is_renamed = |record: &Record, name: &TableName| {
+            let matches = source.patterns.all.iter().any(|pattern| pattern.table.name.matches(name));
+            record.identity.is_some() && record.state != FORMER && record.name != name.quoted() && !matches
+        };
+        let has_left = |record: &Record| names.get(&record.oid).is_some_and(|name| is_renamed(record, name));
+        let is_forgotten = |record: &&Record| {
+            forgets && (gone.contains(&record.oid) || has_left(record)) && !named.contains(&record.name)
+        };
         let (forgotten, records): (Vec<&Record>, Vec<&Record>) = stored.records.iter().partition(is_forgotten);
+        for record in &forgotten {
+            if let Some(name) = names.get(&record.oid).filter(|_| listed.contains(&record.oid)) {
+                check_polled_to_end(control, source, record, name).await?;
+            }
+        }
         let mut by_name: HashMap<&str, &Record> = records.iter().map(|record| (&*record.name, *record)).collect();
         for (index, (table, found)) in source.tables.iter().zip(found).enumerate() {
             let named = by_name.remove(&*table.name.quoted());
@@ -222,7 +145,7 @@ impl Coverage {
                 |record: &Record| !(is_matched && forgets) && record.state == COVERED && listed.contains(&record.oid);
             let dropped = record.as_ref().filter(|record| gone.contains(&record.oid));
             let wanted = match found {
-                Some(Found { oid, .. }) if listed.contains(&oid) => Some(Record::new(&table.name, oid, COVERED)),
+                Some(Found { oid, .. }) if listed.contains(&oid) => Some(Record::of(source, &table.name, oid, COVERED)),
                 Some(_) if record.as_ref().is_some_and(is_replaced) => record,
                 _ => {
                     // The slot has passed over the rows of a table that was never covered.
@@ -254,11 +177,14 @@ impl Coverage {
         let is_obsolete = |record: &&Record| {
             gone.contains(&record.oid) || listed.contains(&record.oid) && configured.contains(&record.oid)
         };
+        let (former, forgotten): (Vec<&Record>, Vec<_>) = forgotten.into_iter().partition(|one| one.identity.is_some());
+        let kept_oid = |record: &Record| if gone.contains(&record.oid) { 0 } else { record.oid };
+        coverage.former = former.iter().map(|record| ((*record).clone(), kept_oid(record))).collect();
         let obsolete = by_name.into_values().filter(is_obsolete).chain(forgotten);
         coverage.obsolete = obsolete.map(|record| record.name.clone()).collect();
         let is_forgotten = |oid: &&u32| forgets && records.iter().all(|record| record.oid != **oid);
         let mut dropped: Vec<Oid> = coverage.changes.dropped.iter().map(|(_, oid)| *oid).collect();
-        dropped.extend(gone.iter().filter(is_forgotten).map(|oid| Oid(*oid)));
+        dropped.extend(gone.iter().filter(is_forgotten).chain(former.iter().map(|one| &one.oid)).map(|oid| Oid(*oid)));
         coverage.fingerprints = stored
             .publication
             .as_ref()
@@ -284,7 +210,7 @@ impl Coverage {
         let is_matched = |table: &SourceTable| source.patterns.matched.contains_key(&table.name);
         let mut matched = source.tables.iter().filter(|table| is_matched(table)).count()
             - new.iter().filter(|(table, _)| is_matched(table)).count();
-        for (((SourceTable { name, .. }, found), state), types) in new.iter().zip(&published.all).zip(&types) {
+        for (((table @ SourceTable { name, .. }, found), state), types) in new.iter().zip(&published.all).zip(&types) {
             let candidate = source.patterns.of(name).map(|pattern| Candidate { name, pattern, types });
             let search = candidate.as_ref().and_then(|one| stored.search_before(&one.pattern.table.name, found.oid));
             matched += usize::from(candidate.is_some());
@@ -294,24 +220,26 @@ impl Coverage {
                 _ if candidate.is_some() && matched > patterns::MAX_TABLES => Some(Unread::TooMany),
                 _ if candidate.as_ref().is_some_and(|candidate| !candidate.fits()) => Some(Unread::Unfit),
                 (None, _) if state.fault(&source.publication, name).is_some() => Some(Unread::Unpublished),
+                (None, _) if state.columns_fault(&source.publication, table).is_some() => Some(Unread::Unpublished),
                 (Some(table), _) if state.table_fault(name).is_some() || !is_prepared(control, table).await? => {
                     Some(Unread::Unprepared)
                 }
                 _ if !found.is_readable => Some(Unread::Unreadable),
                 (None, Some(decision)) if decision.is_early => Some(Unread::Scheduled),
                 (_, Some(_)) => None,
-                (_, None) if has_history(control, source, name, candidate.as_ref().zip(search)).await? => {
-                    Some(Unread::Undecided)
-                }
-                (_, None) => {
-                    self.outdated.retain(|record| record.name != name.quoted());
-                    self.outdated.push(Record::new(name, found.oid, PENDING[0].0));
-                    None
-                }
+                (_, None) => match has_history(control, source, name, candidate.as_ref().zip(search)).await {
+                    Err(fault) if ServerError::is_time_limit(&fault) => Some(Unread::Locked),
+                    history => history?.then_some(Unread::Undecided),
+                },
             };
             let quoted = name.quoted();
-            if unread.is_some() && records.iter().all(|record| record.name != quoted) {
-                self.outdated.push(Record { search: search.cloned(), ..Record::new(name, found.oid, WAITING) });
+            let is_own = |record: &&Record| record.name == quoted && (candidate.is_none() || record.oid == found.oid);
+            if unread.is_none() && decision.is_none() {
+                self.outdated.retain(|record| record.name != quoted);
+                self.outdated.push(Record::of(source, name, found.oid, PENDING[0].0));
+            } else if unread.is_some() && !records.iter().any(is_own) {
+                self.outdated.retain(|record| record.name != quoted);
+                self.outdated.push(Record { search: search.cloned(), ..Record::of(source, name, found.oid, WAITING) });
             }
             let pending = decision.and_then(Record::pending).unwrap_or(Pending::Empty);
             match unread {
@@ -330,11 +258,12 @@ impl Coverage {
     /// The role may not write the records, or any fault of the connection.
     pub async fn store(&self, source: &SourceOptions) -> Result<(), Fault> {
         let (slot, mut statements) = (quote_literal(&source.slot), Vec::new());
-        // A new table may get the name of an obsolete record.
-        if !self.obsolete.is_empty() {
-            let names = array_literal(self.obsolete.iter().map(|name| Some(&**name)));
+        for (Record { name, oid, .. }, kept_oid) in &self.former {
             statements.push(format!(
-                "DELETE FROM waljet.{TABLE} WHERE slot = {slot} AND outbox_name = ANY ({names}) RETURNING NULL"
+                "UPDATE waljet.{TABLE} SET state = '{FORMER}', outbox = {kept_oid}, \
+                   outbox_name = concat(id_name, ' until ', clock_timestamp()) \
+                 WHERE slot = {slot} AND outbox_name = {} AND outbox = {oid} RETURNING NULL",
+                quote_literal(name)
             ));
         }
         if !self.outdated.is_empty() {
@@ -343,13 +272,25 @@ impl Coverage {
                 array_literal(values.iter().map(Option::as_deref))
             };
             statements.push(upsert(&format!(
-                "SELECT {slot}, NULL::pg_lsn, * FROM unnest({}::text[], {}::oid[], {}::text[], {}::timestamptz[], {}::xid8[])",
+                "SELECT {slot}, NULL::pg_lsn, * FROM unnest({}::text[], {}::oid[], {}::text[], {}::timestamptz[], \
+                   {}::xid8[], {}::text[], {}::text[])",
                 column(|record| Some(record.name.clone())),
                 column(|record| Some(record.oid.to_string())),
                 column(|record| Some(record.state.clone())),
                 column(|record| Some(record.search.as_ref()?.at.clone())),
-                column(|record| Some(record.search.as_ref()?.xid.to_string()))
+                column(|record| Some(record.search.as_ref()?.xid.to_string())),
+                column(|record| Some(record.identity.as_ref()?.id_name.clone())),
+                column(|record| record.identity.as_ref()?.key_scope.clone())
             )));
+        }
+        // This comes later, so that a crash cannot lose the identity of a renamed table.
+        let is_reused = |name: &&String| self.outdated.iter().any(|record| record.name == **name);
+        let obsolete: Vec<_> = self.obsolete.iter().filter(|name| !is_reused(name)).map(|name| Some(&**name)).collect();
+        if !obsolete.is_empty() {
+            let names = array_literal(obsolete);
+            statements.push(format!(
+                "DELETE FROM waljet.{TABLE} WHERE slot = {slot} AND outbox_name = ANY ({names}) RETURNING NULL"
+            ));
         }
         if let Some((before, after)) = &self.fingerprints {
             let [before, after] = [before, after].map(|fingerprint| quote_literal(fingerprint));
@@ -382,8 +323,40 @@ async fn has_history(
         Some((candidate, search)) => candidate.is_older(source, search).await?,
         None => "true".to_owned(),
     };
-    let sql = format!("SELECT FROM {} r WHERE {condition} LIMIT 1", table.quoted());
+    // A restore may lock the table for a long time, and the other tables must not wait for that.
+    let sql = format!("SET LOCAL lock_timeout = 200; SELECT FROM {} r WHERE {condition} LIMIT 1", table.quoted());
     Ok(!control.rows(CONTEXT, &sql).await?.is_empty())
+}
+
+/// Fails if a polled table was renamed so that it matches no pattern, and has rows that may not be published.
+async fn check_polled_to_end(
+    control: &ControlConnection,
+    source: &SourceOptions,
+    record: &Record,
+    name: &TableName,
+) -> Result<(), Fault> {
+    if source.polled.is_none() {
+        return Ok(());
+    }
+    let types = ColumnTypes::read_on(control, vec![name]).await?.pop().unwrap_or_default();
+    let mut columns = source.patterns.all.iter().filter_map(|pattern| pattern.columns.xid.as_deref());
+    let Some(xid) = columns.find(|xid| types.of(xid).is_some()) else { return Ok(()) };
+    let sql = format!(
+        "SELECT FROM {} r, waljet.checkpoint c WHERE c.slot = {} \
+         AND NOT pg_visible_in_snapshot(r.{}, c.snapshot::pg_snapshot) LIMIT 1",
+        name.quoted(),
+        quote_literal(&source.slot),
+        quote_ident(xid)
+    );
+    if control.rows(CONTEXT, &sql).await?.is_empty() {
+        return Ok(());
+    }
+    let what =
+        format!("table {} was renamed to {name}, which matches no pattern, and has unpublished rows", record.name);
+    Err(Fault::new(OUTBOX_RENAMED, what).hint(format!(
+        "add a section [[outbox.tables]] with table = \"{name}\" until they are published, or rename the table back; to \
+         give them up, drop it"
+    )))
 }
 
 /// Records that every table that matched at some moment has its record.
@@ -435,9 +408,10 @@ pub async fn list_first_tables(source: &SourceOptions) -> Result<(), Fault> {
 pub async fn permit(recording: &Recording, table: &TableName, has_excluded_rows: bool) -> Result<(), Fault> {
     let (slot, oid) = (&recording.slot, table.oid());
     let row = format!(
-        "SELECT {slot}, {}, {}, {oid}, CASE WHEN EXISTS (SELECT FROM waljet.{TABLE} \
-           WHERE slot = {slot} AND outbox = {oid} AND state IN ('{COVERED}', 'returned')) THEN 'returned' ELSE 'added' END, \
-         NULL::timestamptz, NULL::xid8",
+        "SELECT {slot}, {0}, {1}, {oid}, CASE WHEN EXISTS (SELECT FROM waljet.{TABLE} \
+           WHERE slot = {slot} AND outbox = {oid} AND state IN ('{COVERED}', '{FORMER}', 'returned')) \
+           THEN 'returned' ELSE 'added' END, NULL::timestamptz, NULL::xid8, id_name, key_scope \
+         FROM (SELECT) one LEFT JOIN waljet.{TABLE} ON slot = {slot} AND outbox_name = {1} AND outbox = {oid}",
         if has_excluded_rows { "pg_current_wal_lsn()" } else { "NULL::pg_lsn" },
         quote_literal(&table.quoted())
     );
@@ -461,6 +435,11 @@ pub fn explain(source: &SourceOptions, table: &TableName, unread: Unread) -> Fau
             let why = format!("it matches a pattern, but lacks one of the columns {columns}");
             (COLUMN_MISSING, why, "add the column; if the table is no outbox, narrow the pattern".into())
         }
+        Unread::Locked => (
+            EXISTING_ROWS,
+            "another session has locked it, so waljet cannot look at its rows".to_owned(),
+            "a running relay tries again by itself".into(),
+        ),
         Unread::TooMany => return patterns::too_many(&format!("the events of table {table} wait")),
         Unread::Unreadable => {
             let role = source.connect.user();
@@ -498,18 +477,19 @@ async fn find(control: &ControlConnection, source: &SourceOptions) -> Result<Vec
     Ok(rows.iter().map(found).collect())
 }
 
-/// Returns the OIDs that belong to no table.
-async fn gone(control: &ControlConnection, oids: &[u32]) -> Result<HashSet<u32>, Fault> {
+/// Returns the names of those tables that exist.
+async fn present_names(control: &ControlConnection, oids: &[u32]) -> Result<HashMap<u32, TableName>, Fault> {
     let oids: Vec<String> = oids.iter().map(ToString::to_string).collect();
     if oids.is_empty() {
-        return Ok(HashSet::new());
+        return Ok(HashMap::new());
     }
     let sql = format!(
-        "SELECT known FROM unnest('{{{}}}'::oid[]) known \
-         WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = known AND relkind IN ('r', 'p'))",
+        "SELECT c.oid, nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+         WHERE c.oid = ANY ('{{{}}}') AND relkind IN ('r', 'p')",
         oids.join(",")
     );
-    control.rows(CONTEXT, &sql).await?.iter().map(|row| parsed(row, "known")).collect()
+    let table = |row| Ok((parsed(row, "oid")?, TableName::new(text(row, "nspname"), text(row, "relname"))));
+    control.rows(CONTEXT, &sql).await?.iter().map(table).collect()
 }
 
 /// Returns a fingerprint without the entries of some tables. `None` if that would remove none of them, or all of them
@@ -523,44 +503,10 @@ fn without_tables(fingerprint: &str, tables: &[Oid], may_be_empty: bool) -> Opti
     (!rest.is_empty() && rest != entries).then(|| rest + mark)
 }
 
-fn mark_name(slot: &str) -> String {
-    format!("relay_uses_new_tables_{slot}")
-}
-
-/// Returns the statement that creates or drops the mark. If the relay's role may not do that, `waljet init` does it.
-fn mark_sql(slot: &str, is_needed: bool) -> String {
-    let function = format!("waljet.{}()", quote_ident(&mark_name(slot)));
-    let statement = if is_needed {
-        format!("CREATE FUNCTION {function} RETURNS text LANGUAGE sql AS $$ SELECT '0.8.0' $$")
-    } else {
-        format!("DROP FUNCTION IF EXISTS {function}")
-    };
-    // Another process may make the same change at the same time.
-    let ignored = "insufficient_privilege OR duplicate_function OR unique_violation OR read_only_sql_transaction";
-    format!("DO {}", dollar_quoted(&format!("BEGIN {statement}; EXCEPTION WHEN {ignored} THEN NULL; END")))
-}
-
-fn upsert(rows: &str) -> String {
-    format!(
-        "INSERT INTO waljet.{TABLE} (slot, not_before, outbox_name, outbox, state, searched_at, searched_xid) {rows} \
-         ON CONFLICT (slot, outbox_name) DO UPDATE SET outbox = EXCLUDED.outbox, state = EXCLUDED.state, not_before = EXCLUDED.not_before \
-         WHERE EXCLUDED.state NOT IN ('{WAITING}', '{PATTERN}') RETURNING NULL"
-    )
-}
-
-/// Runs a statement as the owner of the records, and returns its first value.
-async fn as_owner(control: &ControlConnection, statement: &str) -> Result<Option<String>, Fault> {
-    let privileges = if statement.starts_with("SELECT") { "SELECT" } else { "SELECT, INSERT, UPDATE, DELETE" };
-    control.value_as_owner(CONTEXT, &["checkpoint", TABLE], statement).await.map_err(|fault| {
-        if fault.code != PRIVILEGE {
-            return fault;
-        }
-        hint_own_tables(fault, privileges, "waljet.checkpoint, waljet.covered_table", &control.role)
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use waljet_pipeline::poll::POLLED;
+
     use super::*;
 
     #[test]

@@ -52,6 +52,8 @@ pub struct RelayState {
     covered: Vec<(String, String)>,
     /// The same for the added tables whose rows it has yet to publish.
     added: Vec<(String, String)>,
+    /// The same for its patterns.
+    patterns: Vec<(String, String)>,
 }
 
 impl RelayState {
@@ -86,7 +88,8 @@ impl RelayState {
             )
         };
         let added = format!(
-            "ARRAY(SELECT outbox FROM waljet.{} WHERE slot = c.slot AND state <> 'covered' EXCEPT SELECT unnest(oids))",
+            "ARRAY(SELECT outbox FROM waljet.{} WHERE slot = c.slot AND state NOT IN ('covered', 'former', 'pattern') \
+             EXCEPT SELECT unnest(oids))",
             coverage::TABLE
         );
         // A fingerprint has a word for each table, which begins with the table's OID and a colon. A row whose name has
@@ -95,13 +98,16 @@ impl RelayState {
             "SELECT json_agg(found ORDER BY slot) FROM (SELECT slot, stream, stream_created, system_id, timeline,
                 (publication = '{POLLED}') IS TRUE AS polls, slot_name IS NOT NULL AS has_slot,
                 active IS TRUE OR {is_leased} AS is_running, extract(epoch FROM now() - updated_at) AS age_seconds,
-                gap IS NOT NULL AS has_gap, snapshot, snapshot_after, {} AS covered, {} AS added
+                gap IS NOT NULL AS has_gap, snapshot, snapshot_after, {} AS covered, {} AS added,
+                ARRAY(SELECT to_json(parse_ident(outbox_name)) FROM waljet.{} WHERE slot = c.slot AND state = 'pattern')
+                    AS patterns
             FROM waljet.checkpoint c LEFT JOIN pg_replication_slots ON slot_name = slot AND database = current_database(),
                 LATERAL (SELECT CASE WHEN publication = '{POLLED}' THEN {polled}::oid[] ELSE ARRAY(
                     SELECT word[1]::oid FROM regexp_matches(publication, '(?:^| )([0-9]+):', 'g') word) END AS oids) listed
             WHERE slot NOT LIKE '%/%' AND slot <> '{DEV_CHECKPOINT}') found",
             names("oids"),
-            names(&added)
+            names(&added),
+            coverage::TABLE
         );
         let json = control.value_as_owner(CONTEXT, &["checkpoint", coverage::TABLE], &sql).await?;
         serde_json::from_str(json.as_deref().unwrap_or("[]")).map_err(protocol)
@@ -110,6 +116,12 @@ impl RelayState {
     /// Returns the tables that the snapshot applies to.
     pub fn covered(&self) -> impl Iterator<Item = TableName> + '_ {
         self.covered.iter().map(|(schema, name)| TableName::new(schema, name))
+    }
+
+    /// Returns whether the relay reads a table once it finds it.
+    #[must_use]
+    pub fn has_pattern_for(&self, table: &TableName) -> bool {
+        self.patterns.iter().any(|(schema, name)| TableName::new(schema, name).matches(table))
     }
 
     /// Returns the added tables whose rows the relay has yet to publish.

@@ -52,7 +52,9 @@ impl OtherRelays {
             for other in relays.iter().filter(|other| other.slot != config.source.slot && !is_replaced(other, own)) {
                 // A dump gives the tables other OIDs than those in the checkpoint.
                 let has_unknown_tables = other.system_id != history.system_id && !other.polls;
-                if !has_unknown_tables && !other.covered().chain(other.added()).any(|table| tables.contains(&table)) {
+                let shares_table = other.covered().chain(other.added()).any(|table| tables.contains(&table))
+                    || tables.iter().any(|table| other.has_pattern_for(table));
+                if !has_unknown_tables && !shares_table {
                     continue;
                 }
                 let Some(snapshot) = Box::pin(usable_snapshot(config, other, history)).await? else {

@@ -28,7 +28,7 @@ use crate::dead_letters::RelayDeadLetters;
 use crate::preflight::Preflight;
 use crate::source::RelaySource;
 use crate::spans::Traces;
-use crate::{RelayOptions, boundary, durables, journal, observe, retention, timers};
+use crate::{RelayOptions, boundary, coverage, durables, journal, observe, retention, timers};
 
 impl RelayService<'_> {
     /// Checks both servers, and publishes events.
@@ -56,8 +56,9 @@ impl RelayService<'_> {
         let control = relay.pipeline.source().control();
         // `--catch-up` acts like the setting: the checks then report a lost slot as a gap even if the stream has never
         // had an event.
-        let check_options =
-            Box::new(RelayOptions { catches_up: self.flags().policy() == Policy::Any, ..config.clone() });
+        // Each new tenant restarts the relay, so the others would wait for some queries about each of their tables.
+        let checked = if self.has_checked_tables { coverage::without_known_matches(config) } else { config.clone() };
+        let check_options = Box::new(RelayOptions { catches_up: self.flags().policy() == Policy::Any, ..checked });
         let checks = async {
             let preflight = Preflight::make(&check_options, &control).await;
             // The relay of a repair is never a standby.

@@ -58,6 +58,7 @@ impl RelayService<'_> {
                 has_started: AtomicBool::new(self.has_started.load(Ordering::Relaxed)),
                 repair_target: None,
                 keeps_sequences: self.keeps_sequences,
+                has_checked_tables: self.has_started.load(Ordering::Relaxed),
                 process: self.process.clone(),
                 handle: self.handle(),
             });

@@ -96,7 +96,8 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
             return Err(stream::not_own(config).into());
         }
 
-        let outbox: Vec<TableName> = config.relay.tables().map(|(_, name)| name.clone()).collect();
+        let relay = waljet_relay::patterns::expand(&config.relay).await?;
+        let outbox: Vec<TableName> = relay.tables().map(|(_, name)| name.clone()).collect();
         let (database, events) = (database_name(&source.connect), installation.outbox_rows(&outbox).await?);
         let Pending { dead_letters, waiting, timers } = installation.pending().await?;
         let dry_run_message = format!("{database} would lose all events, timers and dead letters");

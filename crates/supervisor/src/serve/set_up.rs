@@ -141,6 +141,10 @@ impl SetUp<'_> {
         let keeps_position = !is_new && polls == config.relay.polls();
         let request = InitRequest { waits_for_decision: true, keeps_position, with, ..InitRequest::default() };
         let start = init::init(&to_set_up, &request, &ChangesOnlyReporter(*host)).await?;
+        // The patterns are recorded before any row is published, so that their tables keep their identities.
+        if to_set_up.relay.outbox.has_patterns() {
+            coverage::update(&to_set_up.relay).await?;
+        }
         let is_later = matches!(start, Start::Publish | Start::Undecided(_));
         if base.is_creating.get() && base.own_nats.is_some() && !config.relay.polls() {
             // If the role may not store the first checkpoint, go on: the relay stores one later.

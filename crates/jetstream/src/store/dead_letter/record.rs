@@ -27,9 +27,11 @@ pub(super) struct StoredDeadLetter {
     pub(super) commit_time: i64,
     /// The ordering key, untruncated: aggregate type and aggregate id.
     pub(super) key: Option<[String; 2]>,
-    /// The table, if it is a part of that key.
+    /// The table's part of that key, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) key_scope: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) table: Option<String>,
     pub(super) event_id: Option<String>,
     pub(super) aggregate_type: Option<String>,
     pub(super) aggregate_id: Option<String>,
@@ -85,7 +87,7 @@ impl StoredDeadLetter {
                 .map(|value| String::from_utf8_lossy(value).chars().take(MAX_LISTED_CHARS).collect::<String>())
         };
         self.key = event.key().and_then(|_| Some([whole(&event.aggregate_type)?, whole(&event.aggregate_id)?]));
-        self.key_scope = event.key_scope();
+        (self.key_scope, self.table) = (event.key_scope(), event.table());
         self.event_id = shown(&event.id);
         self.aggregate_type = shown(&event.aggregate_type);
         self.aggregate_id = shown(&event.aggregate_id);
@@ -162,7 +164,7 @@ impl StoredDeadLetter {
             event_type: bytes(&self.event_type),
             tenant_id: bytes(&self.tenant_id),
             schema_version: bytes(&self.schema_version),
-            context: self.key_scope.as_deref().map(RawEvent::context_of_match),
+            context: self.table.as_deref().map(RawEvent::context_of),
             ..RawEvent::default()
         };
         DeadLetterRecord {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use waljet_event::matches_pattern;
 
 use crate::message::row_headers;
-use crate::{ColumnTemplate, Columns, EventError, EventIds, OutboxOptions, OutboxTable};
+use crate::{ColumnTemplate, Columns, EventError, EventIds, OutboxOptions, OutboxTable, TableIdentity};
 
 /// The schema and the name of a table.
 type SchemaAndName<'a> = (Cow<'a, str>, Cow<'a, str>);
@@ -36,8 +36,8 @@ pub(crate) struct EventOrigin {
     pub(crate) is_message: bool,
     /// How its row ids become event ids.
     pub(crate) ids: EventIds,
-    /// Whether it matches a pattern. Its name is then a part of its events' ordering keys.
-    pub(crate) is_matched: bool,
+    /// See [`TableIdentity::key_scope`].
+    pub(crate) key_scope: Option<String>,
 }
 
 /// Finds an origin among many, by its place in their list.
@@ -87,7 +87,7 @@ impl OriginIndex {
         let options = OutboxOptions {
             tables: vec![OutboxTable { schema: schema.to_owned(), name: own_name.to_owned(), ..pattern.clone() }],
             patterns: vec![pattern.clone()],
-            matched: [name.to_owned()].into(),
+            matched: [(name.to_owned(), TableIdentity::named(name.to_owned()))].into(),
             ..OutboxOptions::default()
         };
         let origin = EventOrigin::all(&options).pop()?;
@@ -112,7 +112,7 @@ impl EventOrigin {
             body: table.body.clone(),
             is_message: false,
             ids: options.event_ids(table),
-            is_matched: options.is_matched(table),
+            key_scope: options.matched.get(&table.to_string()).and_then(|identity| identity.key_scope.clone()),
         };
         let messages = options.message_prefix.as_ref().map(|prefix| Self {
             name: format!("message:{prefix}"),
@@ -125,7 +125,7 @@ impl EventOrigin {
             json_only: false,
             body: None,
             is_message: true,
-            is_matched: false,
+            key_scope: None,
             ids: if options.tables.is_empty() && options.patterns.is_empty() {
                 EventIds::Plain
             } else {
@@ -145,7 +145,8 @@ impl EventOrigin {
     /// Makes the context of each event name this origin.
     pub(crate) fn name_in_context(&mut self) {
         self.context = Some(
-            Context { table: Some(self.name.clone()), is_matched: self.is_matched, columns: Vec::new() }.to_json(),
+            Context { table: Some(self.name.clone()), key_scope: self.key_scope.clone(), columns: Vec::new() }
+                .to_json(),
         );
     }
 
@@ -179,7 +180,7 @@ impl EventOrigin {
             return self.context.clone();
         }
         let table = self.context.is_some().then(|| self.name.clone());
-        Some(Context { table, is_matched: self.is_matched, columns }.to_json())
+        Some(Context { table, key_scope: self.key_scope.clone(), columns }.to_json())
     }
 }
 
@@ -188,8 +189,8 @@ impl EventOrigin {
 pub(crate) struct Context {
     /// The origin, if there are several, or if a template names the table.
     pub(crate) table: Option<String>,
-    /// Whether that is a table that matches a pattern.
-    pub(crate) is_matched: bool,
+    /// See [`TableIdentity::key_scope`].
+    pub(crate) key_scope: Option<String>,
     /// Additional columns that are not NULL.
     pub(crate) columns: Vec<(String, String)>,
 }
@@ -207,8 +208,8 @@ impl Context {
         if let Some(table) = &self.table {
             members.push(("table", row_headers::text_to_json(table)));
         }
-        if self.is_matched {
-            members.push(("matched", b"true"[..].into()));
+        if let Some(scope) = &self.key_scope {
+            members.push(("scope", row_headers::text_to_json(scope)));
         }
         if !self.columns.is_empty() {
             members.push(("columns", row_headers::to_json(&self.columns)));
@@ -229,7 +230,7 @@ impl Context {
         for (name, value) in row_headers::members(json)? {
             match &*name {
                 "table" => context.table = Some(serde_json::from_str(value.get()).ok()?),
-                "matched" => context.is_matched = serde_json::from_str(value.get()).ok()?,
+                "scope" => context.key_scope = serde_json::from_str(value.get()).ok()?,
                 "columns" => context.columns = row_headers::texts(value.get().as_bytes())?,
                 _ => return None,
             }

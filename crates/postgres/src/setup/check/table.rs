@@ -17,7 +17,6 @@ use crate::connect::row::{flag, text};
 use crate::error::{COLUMN_MISSING, COLUMN_UNPUBLISHED, TABLE_KIND};
 use crate::options::{Messages, SourceOptions, SourceTable, TableName};
 use crate::setup::publication::{Membership, Published};
-use crate::sql::quote_literal;
 
 /// The first version whose publications can send generated columns.
 pub(super) const GENERATED_SENT: u32 = 180_000;
@@ -104,10 +103,8 @@ pub fn missing_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Vec<Faul
 async fn read_columns(control: &ControlConnection, table: &TableName) -> Result<Vec<SimpleQueryRow>, Fault> {
     let sql = format!(
         "SELECT a.attname AS name, a.attgenerated AS generated, a.atttypid::regtype::text AS type \
-         FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
-         WHERE n.nspname = {} AND c.relname = {} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
-        quote_literal(&table.schema),
-        quote_literal(&table.name)
+         FROM pg_attribute a WHERE a.attrelid = {} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
+        table.oid()
     );
     control.rows(&format!("read the columns of {table}"), &sql).await
 }

@@ -1,0 +1,171 @@
+//! Reads and writes `waljet.covered_table`, together with the list of tables in the checkpoint.
+
+use serde::Deserialize;
+use waljet_fault::Fault;
+use waljet_pipeline::TableIdentity;
+use waljet_pipeline::poll::POLLED;
+use waljet_schema::dollar_quoted;
+
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::row::flag;
+use crate::error::{self, PRIVILEGE, hint_own_tables};
+use crate::options::{Moment, Pending, SourceOptions, TableName};
+use crate::setup::publication::tables_of;
+use crate::sql::{quote_ident, quote_literal};
+
+/// The table of the records, in schema `waljet`.
+pub(crate) const TABLE: &str = "covered_table";
+
+pub(super) const CONTEXT: &str = "compare the outbox tables with those of the checkpoint";
+
+/// A row of `waljet.covered_table`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub(super) struct Record {
+    pub(super) name: String,
+    pub(super) oid: u32,
+    /// [`COVERED`], [`WAITING`], [`PATTERN`], [`FORMER`], or the name of a [`Pending`].
+    pub(super) state: String,
+    /// Whether the checkpoint has yet to reach `not_before`.
+    pub(super) is_early: bool,
+    /// The last recorded search for a pattern, or the one before a waiting table was found.
+    pub(super) search: Option<Moment>,
+    /// Set for a table that has matched a pattern.
+    pub(super) identity: Option<TableIdentity>,
+}
+
+pub(super) const COVERED: &str = "covered";
+/// A new table that may not be read yet. Its record only serves to notice that it is dropped, and replaces no other.
+pub(super) const WAITING: &str = "waiting";
+/// A pattern. Its OID is that of `waljet.covered_table` itself, which changes if the database is restored from a dump.
+pub(super) const PATTERN: &str = "pattern";
+/// A table that has matched a pattern, and was dropped (its OID is then 0) or renamed. It keeps its identity from others.
+pub(super) const FORMER: &str = "former";
+pub(super) const PENDING: [(&str, Pending); 3] =
+    [("empty", Pending::Empty), ("added", Pending::Added), ("returned", Pending::Returned)];
+
+impl Record {
+    pub(super) fn new(table: &TableName, oid: u32, state: &str) -> Self {
+        Self { name: table.quoted(), oid, state: state.to_owned(), is_early: false, search: None, identity: None }
+    }
+
+    /// Returns the record of a configured table.
+    pub(super) fn of(source: &SourceOptions, table: &TableName, oid: u32, state: &str) -> Self {
+        Self { identity: source.patterns.identities.get(table).cloned(), ..Self::new(table, oid, state) }
+    }
+
+    pub(super) fn pending(&self) -> Option<Pending> {
+        PENDING.iter().find(|(name, _)| *name == self.state).map(|(_, pending)| *pending)
+    }
+}
+
+/// What schema `waljet` has about the tables of a relay.
+#[derive(Debug, Deserialize)]
+pub(super) struct Stored {
+    /// The fingerprint of the publication, or [`POLLED`]. `None` before the relay has a checkpoint that lists tables.
+    pub(super) publication: Option<String>,
+    /// The OIDs of the polled tables.
+    pub(super) polled: Option<Vec<u32>>,
+    pub(super) records: Vec<Record>,
+    #[serde(skip)]
+    pub(super) patterns: Vec<Record>,
+    /// The OID of `waljet.covered_table`.
+    pub(super) own_oid: u32,
+    /// Whether a relay has connected to its stream.
+    pub(super) has_run: bool,
+    pub(super) has_mark: bool,
+}
+
+impl Stored {
+    /// Returns `None` if the tables do not exist.
+    pub(super) async fn read(control: &ControlConnection, slot: &str) -> Result<Option<Self>, Fault> {
+        let sql = format!(
+            "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = {0} AND attname = 'tables') AS may_poll \
+             WHERE {0} IS NOT NULL AND {1} IS NOT NULL",
+            TableName::new("waljet", "checkpoint").oid(),
+            TableName::new("waljet", TABLE).oid()
+        );
+        let Some(schema) = control.rows(CONTEXT, &sql).await?.pop() else { return Ok(None) };
+        let sql = format!(
+            "SELECT json_build_object('publication', publication, 'polled', array_remove({}::oid[], NULL)::bigint[], 'records', ARRAY( \
+               SELECT json_build_object('name', outbox_name, 'oid', outbox::bigint, 'state', state, \
+                 'is_early', (not_before > confirmed_lsn) IS TRUE, 'search', CASE WHEN searched_at IS NOT NULL THEN \
+                   json_build_object('at', searched_at, 'xid', searched_xid::text::numeric) END, \
+                 'identity', CASE WHEN id_name IS NOT NULL THEN json_build_object('id_name', id_name, 'key_scope', key_scope) END) \
+               FROM waljet.{TABLE} WHERE slot = own.slot AND outbox <> 0), 'has_run', stream IS NOT NULL, \
+             'own_oid', 'waljet.{TABLE}'::regclass::oid::bigint, \
+             'has_mark', EXISTS (SELECT FROM pg_proc WHERE proname = {}::name \
+               AND pronamespace = to_regnamespace('waljet'))) \
+             FROM (SELECT {}::text AS slot) own LEFT JOIN waljet.checkpoint USING (slot)",
+            if flag(&schema, "may_poll") { "tables" } else { "NULL" },
+            quote_literal(&mark_name(slot)),
+            quote_literal(slot)
+        );
+        let Some(json) = as_owner(control, &sql).await? else { return Ok(None) };
+        let mut stored: Self = serde_json::from_str(&json).map_err(error::protocol)?;
+        stored.patterns = stored.records.extract_if(.., |record| record.state == PATTERN).collect();
+        Ok(Some(stored))
+    }
+
+    /// Returns the OIDs of the covered tables, in the order of the last configuration.
+    pub(super) fn listed(&self) -> Vec<u32> {
+        if self.publication.as_deref() == Some(POLLED) {
+            // A zero separates the tables from those that they have replaced.
+            return self.polled.iter().flatten().copied().filter(|oid| *oid != 0).collect();
+        }
+        tables_of(self.publication.as_deref().unwrap_or_default()).iter().map(|oid| oid.0).collect()
+    }
+
+    pub(super) fn is_restored(&self) -> bool {
+        self.patterns.iter().any(|pattern| pattern.oid != self.own_oid)
+    }
+
+    pub(super) fn pattern(&self, name: &TableName) -> Option<&Record> {
+        self.patterns.iter().find(|pattern| pattern.name == name.quoted())
+    }
+
+    /// Returns the last search that did not find a table. `None` if the table matched when its pattern was configured.
+    pub(super) fn search_before(&self, pattern: &TableName, oid: u32) -> Option<&Moment> {
+        let waiting = self.records.iter().find(|record| record.oid == oid && record.state == WAITING);
+        waiting.or_else(|| self.pattern(pattern))?.search.as_ref()
+    }
+}
+
+fn mark_name(slot: &str) -> String {
+    format!("relay_uses_new_tables_{slot}")
+}
+
+/// Returns the statement that creates or drops the mark. If the relay's role may not do that, `waljet init` does it.
+pub(super) fn mark_sql(slot: &str, is_needed: bool) -> String {
+    let function = format!("waljet.{}()", quote_ident(&mark_name(slot)));
+    let statement = if is_needed {
+        format!("CREATE FUNCTION {function} RETURNS text LANGUAGE sql AS $$ SELECT '0.8.0' $$")
+    } else {
+        format!("DROP FUNCTION IF EXISTS {function}")
+    };
+    // Another process may make the same change at the same time.
+    let ignored = "insufficient_privilege OR duplicate_function OR unique_violation OR read_only_sql_transaction";
+    format!("DO {}", dollar_quoted(&format!("BEGIN {statement}; EXCEPTION WHEN {ignored} THEN NULL; END")))
+}
+
+pub(super) fn upsert(rows: &str) -> String {
+    format!(
+        "INSERT INTO waljet.{TABLE} AS own (slot, not_before, outbox_name, outbox, state, searched_at, searched_xid, \
+           id_name, key_scope) {rows} ON CONFLICT (slot, outbox_name) \
+         DO UPDATE SET (not_before, outbox, state, searched_at, searched_xid, id_name, key_scope) = \
+           (EXCLUDED.not_before, EXCLUDED.outbox, EXCLUDED.state, EXCLUDED.searched_at, EXCLUDED.searched_xid, \
+            EXCLUDED.id_name, EXCLUDED.key_scope) \
+         WHERE EXCLUDED.state NOT IN ('{WAITING}', '{PATTERN}') \
+           OR EXCLUDED.id_name IS NOT NULL AND EXCLUDED.outbox <> own.outbox RETURNING NULL"
+    )
+}
+
+/// Runs a statement as the owner of the records, and returns its first value.
+pub(super) async fn as_owner(control: &ControlConnection, statement: &str) -> Result<Option<String>, Fault> {
+    let privileges = if statement.starts_with("SELECT") { "SELECT" } else { "SELECT, INSERT, UPDATE, DELETE" };
+    control.value_as_owner(CONTEXT, &["checkpoint", TABLE], statement).await.map_err(|fault| {
+        if fault.code != PRIVILEGE {
+            return fault;
+        }
+        hint_own_tables(fault, privileges, "waljet.checkpoint, waljet.covered_table", &control.role)
+    })
+}
