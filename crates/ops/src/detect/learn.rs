@@ -5,7 +5,6 @@
 //! What cannot be inferred is approximated, or gets a "doubt": a comment that asks the user to check the setting.
 
 mod document;
-mod members;
 mod sources;
 mod text;
 

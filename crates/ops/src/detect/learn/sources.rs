@@ -3,13 +3,14 @@
 //! `waljet config detect` infers templates from pairs: messages of the user's present relay (often a poller), each with
 //! the row that it came from. A `pair` argument is the index of one.
 
+mod members;
+
 use std::borrow::Cow;
 
 use serde_json::Value;
 use waljet_event::Timestamp;
 use waljet_postgres::{SampledColumn, TableSample};
 
-use super::members;
 use crate::Redaction;
 use crate::detect::columns::ColumnPlan;
 use crate::detect::mark;

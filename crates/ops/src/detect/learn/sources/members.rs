@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use waljet_postgres::SampledColumn;
 
-use super::sources::SourceColumn;
+use super::SourceColumn;
 use crate::Redaction;
 use crate::detect::secrets::is_secret_value;
 use crate::detect::values::{instant, json};
