@@ -152,7 +152,7 @@ impl Handover {
         if self.has_rows_due_later {
             return vec![format!("# keep your poller for the rows that are due later: follow {SIDE_BY_SIDE}").into()];
         }
-        let mut steps = vec![Hint::from("# replace the configuration of your waljet relay with this one")];
+        let mut steps = vec![Hint::from("# replace the configuration of your running relay with this one")];
         if self.table_count > 0 {
             let (advice, init) = self.init_after_poller();
             steps.extend([self.stop_poller(), hint!("# {}", advice)]);
@@ -161,7 +161,7 @@ impl Handover {
                 init,
             ]);
         }
-        steps.extend(["# stop your waljet relay, and start it again".into(), Remedy::StartRelay.into()]);
+        steps.extend(["# stop your running relay, and start it again".into(), Remedy::StartRelay.into()]);
         steps
     }
 
