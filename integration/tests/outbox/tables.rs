@@ -304,6 +304,20 @@ async fn a_table_that_returns_to_the_configuration_repeats_no_event() -> Result<
     has(&rig, &[("a", &[1, 2]), ("b", &[1])]).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn two_tables_with_the_same_numbers_need_a_prefix() -> Result<()> {
+    let mut rig = with_tenants("wal", &["a"]).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    rig.set("outbox.columns.id", "seq")?;
+    rig.set_raw("outbox.tables", "[{ table = 'a.outbox', id_prefix = '', columns = { id = 'seq' } }]")?;
+    write(&rig, "public", &[1]).await?;
+    write(&rig, "a", &[1]).await?;
+    fails(&rig, &["run"], 3, "same-id").await?.says(&["public.outbox and a.outbox"]).hints(&["remove id_prefix"]);
+    rig.set_raw("outbox.tables", "[{ table = 'a.outbox', columns = { id = 'seq' } }]")?;
+    rig.start_relay()?;
+    has(&rig, &[("public", &[1]), ("a", &[1])]).await
+}
+
 /// The other layout of the guide to writing events.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_partitions_of_tenants_come_and_go_without_a_restart() -> Result<()> {

@@ -11,6 +11,7 @@ use waljet_pipeline::error::SAME_ID;
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, optional};
+use crate::error::PRIVILEGE;
 use crate::options::TableName;
 use crate::sql::{quote_ident, quote_literal};
 
@@ -45,6 +46,43 @@ pub(super) async fn check(
     let rows = control.rows(&format!("check that the ids of {table} are unique"), &select(table, column)).await?;
     let Some(ids) = rows.first().map(Ids::from_row) else { return Ok(None) };
     Ok(ids.check_unique(table, column))
+}
+
+/// How many tables are compared with each other, and how many of the highest ids of each.
+const COMPARED_TABLES: usize = 10;
+const COMPARED_IDS: u32 = 1000;
+
+/// Looks for an id that two tables have in common. `tables` are those whose numeric ids get no prefix, each with its
+/// column. The relay would take the second event for the first one.
+pub(super) async fn check_distinct(
+    control: &ControlConnection,
+    tables: &[(&TableName, &str)],
+) -> Result<Option<Check>, Fault> {
+    let tables = &tables[..tables.len().min(COMPARED_TABLES)];
+    for (one, own_id) in tables {
+        for (other, other_id) in tables.iter().filter(|(other, _)| other != one) {
+            let sql = format!(
+                "SELECT FROM (SELECT {} AS id FROM {} ORDER BY 1 DESC LIMIT {COMPARED_IDS}) highest \
+                 JOIN {} other ON other.{} = highest.id LIMIT 1",
+                quote_ident(own_id),
+                one.quoted(),
+                other.quoted(),
+                quote_ident(other_id)
+            );
+            match control.rows(&format!("compare the ids of {one} and {other}"), &sql).await {
+                Ok(common) if !common.is_empty() => {
+                    let what = format!("tables {one} and {other} have rows with the same id, and neither has a prefix");
+                    let hint =
+                        "remove id_prefix = \"\" from the later table's section: its ids then begin with its name";
+                    return Ok(Some(Check::fault("id", Fault::new(SAME_ID, what).hint(hint))));
+                }
+                // Another check reports a table that cannot be read.
+                Err(fault) if fault.code != PRIVILEGE => return Err(fault),
+                _ => {}
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the query for [`Ids::from_row`]. Its common table expressions are:

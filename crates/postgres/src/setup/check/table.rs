@@ -40,6 +40,17 @@ pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) 
         checks.push(Check::good(&name, if partitioned { "partitioned table" } else { "table" }));
         checks.extend(columns(control, options, table, state).await?);
     }
+    let plain: Vec<&SourceTable> = options.tables.iter().filter(|table| table.plain_ids).collect();
+    if plain.len() > 1 {
+        let mut numbered = Vec::new();
+        for SourceTable { name, columns, .. } in plain {
+            let (rows, id) = (read_columns(control, name).await?, columns.first().map_or("", String::as_str));
+            if rows.iter().any(|row| text(row, "name") == id && is_number(text(row, "type"))) {
+                numbered.push((name, id));
+            }
+        }
+        checks.extend(ids::check_distinct(control, &numbered).await?);
+    }
     // Rules and headers can also name fields of logical messages, so a name without a column may be correct.
     if options.messages == Messages::Off && !checks.iter().any(|check| matches!(check.finding, Finding::Fault(_))) {
         checks.extend(unknown_columns(control, options).await?);
