@@ -16,7 +16,8 @@ async fn without_tenants(source: &str) -> Result<Rig> {
     rig.set("nats.duplicate_window", "100ms")?;
     sql_on(&rig, &succeeds(&rig, &["schema", "outbox"]).await?).await?;
     rig.set("outbox.table", "t_*.outbox")?;
-    succeeds(&rig, &["init"]).await?;
+    // `waljet dev` asks for a backfill too, which has nothing to do.
+    succeeds(&rig, &["init", "--backfill"]).await?;
     Ok(rig)
 }
 

@@ -19,8 +19,8 @@ use waljet_relay::RelayOptions;
 use super::setting::Setting;
 use super::tables;
 
-/// The default port of `admin.listen`.
-const ADMIN_PORT: usize = 9464;
+/// The default ports of the relay, the deliverer and the dispatcher end here.
+const LAST_DEFAULT_PORT: usize = 9466;
 /// The longest name of a slot.
 const MAX_SLOT_LENGTH: usize = 63;
 
@@ -129,7 +129,7 @@ impl<'a> Relays<'a> {
             slot = slot_for(name, &format!("_{number}"));
         }
         let slot = flags.slot.clone().unwrap_or(slot);
-        let listen = Setting::new("admin.listen", format!("127.0.0.1:{}", ADMIN_PORT + number));
+        let listen = Setting::new("admin.listen", format!("127.0.0.1:{}", LAST_DEFAULT_PORT + number));
         let mut all = vec![
             Setting::new("postgres.slot", slot.as_str()),
             listen.doubt("Each relay on a machine needs a port of its own."),

@@ -33,6 +33,10 @@ impl AddedRows {
     pub fn take<'a>(relay: &'a mut RelayOptions, request: &'a mut InitRequest) -> Job<'a, Option<Self>> {
         Box::pin(async move {
             *relay = patterns::expand(relay).await?;
+            // Without a table, there is no row to publish.
+            if relay.outbox.tables.is_empty() && relay.outbox.has_patterns() {
+                (request.backfill, request.condition) = (false, None);
+            }
             // The setup reports a database that it cannot use, and grants what the relay lacks.
             let (true, Ok(changes)) = (coverage::applies(relay), coverage::read(relay).await) else { return Ok(None) };
             let mut added = Self { has_answer: false, published: None, is_command: request.is_command };

@@ -28,7 +28,7 @@ mod records;
 use std::collections::{HashMap, HashSet};
 
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint};
+use waljet_fault::{Fault, hint, shell_option};
 use waljet_pgoutput::Oid;
 use waljet_pipeline::error::{EXISTING_ROWS, OUTBOX_RENAMED};
 
@@ -421,15 +421,23 @@ pub async fn permit(recording: &Recording, table: &TableName, has_excluded_rows:
 /// Returns why a table is left out, and what to do about it.
 #[must_use]
 pub fn explain(source: &SourceOptions, table: &TableName, unread: Unread) -> Fault {
+    // The table of a new tenant usually lacks the relay's privileges, too.
+    let init = match source.patterns.of(table) {
+        Some(_) => {
+            let init = command(format!("init {}", shell_option("--grant-to", source.connect.user())));
+            hint!("as the role that has set up waljet, if it is a member of the table's owner: {}", init)
+        }
+        None => command("init"),
+    };
     let (code, why, advice) = match unread {
         Unread::Dropped => {
             return Fault::new(TABLE_MISSING, format!("table {table} was dropped, and the relay continues without it"))
                 .hint("remove it from the configuration");
         }
         Unread::Unpublished => {
-            (PUBLICATION_TABLE, format!("publication {:?} does not send its rows", source.publication), command("init"))
+            (PUBLICATION_TABLE, format!("publication {:?} does not send its rows", source.publication), init)
         }
-        Unread::Unprepared => (POLL_XID, "it is not set up for polling".to_owned(), command("init")),
+        Unread::Unprepared => (POLL_XID, "it is not set up for polling".to_owned(), init),
         Unread::Unfit => {
             let columns = source.patterns.of(table).map(|pattern| pattern.table.columns.join(", ")).unwrap_or_default();
             let why = format!("it matches a pattern, but lacks one of the columns {columns}");

@@ -149,7 +149,7 @@ impl<'a> DevDatabase<'a> {
             is_stream_own = config.relay.stream.notes && DevStream::connect(config).await?.mark_as_own().await.is_ok();
         }
         let identity = self.identity().await?;
-        if backfill {
+        if request.backfill {
             init::backfill(&config.relay, &request, shutdown, reporter).await?;
         } else if matches!(start, Start::Publish) {
             init::publish_existing(&config.relay, &request, shutdown, reporter).await?;
