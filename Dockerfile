@@ -13,7 +13,7 @@ RUN deploy/nats-server /out/usr/share/doc/waljet \
     && mkdir -p /out/usr/libexec/waljet \
     && mv /out/usr/share/doc/waljet/nats-server /out/usr/libexec/waljet/
 
-FROM docker.io/library/rust:1.95-slim-bookworm AS build
+FROM docker.io/library/rust:1.100-slim-bookworm AS build
 # The versions are those of this release of Debian, which removes older ones.
 # hadolint ignore=DL3008
 RUN apt-get update \

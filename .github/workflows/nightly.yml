@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The oldest supported nats-server, 2.9, is a package of Debian 12. The init process collects the servers that tests kill.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # Hosts are network namespaces, which an ordinary container may not create. Docker's AppArmor profile also forbids their mounts.
       options: --init ${{ matrix.form == 'hosts' && '--cap-add=NET_ADMIN --cap-add=SYS_ADMIN --cap-add=SYS_PTRACE --security-opt apparmor=unconfined' || '' }}
     timeout-minutes: 240

@@ -1,7 +1,7 @@
 # The context `sources` is the path or the git URL of waljet's repository:
 #   docker build --build-context sources="$CLONE" .
 # hadolint global ignore=DL3013,DL3022
-FROM rust:1.95-slim-bookworm AS program
+FROM rust:1.100-slim-bookworm AS program
 COPY --from=sources . /sources
 RUN cargo install --locked --path /sources/crates/waljet --root /out
 

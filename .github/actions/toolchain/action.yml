@@ -10,7 +10,7 @@ runs:
         rustup default "$RUST"
       shell: bash
       env:
-        RUST: 1.95.0
+        RUST: 1.100.1
     - uses: actions/setup-go@v7
       with:
         go-version: 1.26.8

@@ -36,7 +36,9 @@ pub(crate) fn with_tokio_postgres(consumer: Consumer<Database>, handler: Conform
 
 impl Sql for sqlx::Transaction<'_, Postgres> {
     fn send<'a>(&'a mut self, statement: &'a str, values: &'a [Option<String>]) -> BoxFuture<'a, Result<()>> {
-        let query = values.iter().fold(sqlx::query(statement).persistent(false), |query, value| query.bind(value));
+        let query = values
+            .iter()
+            .fold(sqlx::query(sqlx::AssertSqlSafe(statement)).persistent(false), |query, value| query.bind(value));
         let sent = self.execute(query);
         async { Ok(_ = sent.await?) }.boxed()
     }

@@ -178,7 +178,7 @@ fn key_in(bytes: &[u8]) -> &[u8] {
 /// test, even if it happens to begin with a byte order mark.
 fn utf16_text(bytes: &[u8]) -> Option<String> {
     [u16::from_le_bytes, u16::from_be_bytes].into_iter().find_map(|unit| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = bytes.as_chunks::<2>().0.iter().map(|pair| unit(*pair)).collect();
         let text = String::from_utf16(units.strip_prefix(&[0xfeff]).unwrap_or(&units)).ok()?;
         (!text.is_empty() && text.is_ascii()).then_some(text)
     })

@@ -44,7 +44,7 @@ const CLEANUP_ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 /// A boundary usually becomes due soon after the stream changes, so the checks back off exponentially while the stream
 /// is unchanged.
 pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: &StatusViews) -> Infallible {
-    let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
+    let Some(journal) = journal::table(config, Some(shared)) else { pending().await };
     let servers = ServerSurveyor { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
     let mut last_logged_code = None;
     let mut previous_state = None;

@@ -91,7 +91,7 @@ pub fn old_partitions(config: &RelayOptions) -> OldPartitions {
 /// Cleans up at each interval, if `retention.mode` or `retention.stream` is set.
 pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallible {
     if !config.retention.stream && (config.retention.mode.is_none() || config.outbox.tables.is_empty()) {
-        return trim_after_external_deletes(config, views).await;
+        trim_after_external_deletes(config, views).await;
     }
     let mut state = CleanupState {
         cleaner: None,
@@ -135,7 +135,7 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
                     log_fault!(warn, fault, "the outbox is not cleaned up");
                 }
                 if fault.code == STANDBY {
-                    return pending().await;
+                    pending::<!>().await;
                 }
             }
         }
@@ -161,7 +161,7 @@ fn without_row_values(fault: &Fault) -> FaultSummary {
 /// Trims the journal when the service, or its own cleanup job, deletes the rows. Otherwise it would grow forever.
 async fn trim_after_external_deletes(config: &RelayOptions, views: &StatusViews) -> Infallible {
     if config.why_no_journal().is_some() {
-        return pending().await;
+        pending::<!>().await;
     }
     let trim = async || {
         let stored = checkpoint::load(config).await?.filter(|checkpoint| checkpoint.gap.is_none());

@@ -67,7 +67,7 @@ async fn move_timers(
     views: &StatusViews,
     last_events: &LastEvents,
 ) -> Infallible {
-    let Some(options) = config.timers() else { return pending().await };
+    let Some(options) = config.timers() else { pending().await };
     let mut mover = Mover { views, last_events, repeats: Repeats::default() };
     loop {
         sleep(IDLE_POLL_INTERVAL).await;

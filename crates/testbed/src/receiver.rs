@@ -91,7 +91,7 @@ impl Receiver {
         let port = listener.local_addr()?.port();
         task.spawn(async move {
             let mut connections = JoinSet::new();
-            for number in 1.. {
+            for number in 1..=u64::MAX {
                 match listener.accept().await {
                     Ok((socket, _)) => drop(connections.spawn(serve(socket, number, reply.clone()))),
                     // Too many files are open.

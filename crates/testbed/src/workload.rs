@@ -217,7 +217,7 @@ impl WorkloadState {
     /// Waits until the phase allows another transaction. Returns false if the work has ended.
     async fn may_continue(&self) -> bool {
         while !self.done() {
-            if self.allowed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
+            if self.allowed.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
                 return true;
             }
             tokio::time::sleep(PHASE_POLL_INTERVAL).await;

@@ -9,13 +9,20 @@ const CHACHA: [CipherSuite; 3] = [
     CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
 ];
 
+/// Returns the provider of all cryptography.
+#[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but see docs/contributing/decisions/0002")]
+pub fn ring_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 /// Returns all ciphers of rustls, which has AES first. Without instructions for AES, `ChaCha20` is faster.
 pub(crate) fn provider() -> CryptoProvider {
-    if has_aes() { ring::default_provider() } else { chacha_first() }
+    if has_aes() { ring_provider() } else { chacha_first() }
 }
 
 fn chacha_first() -> CryptoProvider {
-    let mut provider = ring::default_provider();
+    let mut provider = ring_provider();
     provider.cipher_suites.sort_by_key(|suite| !CHACHA.contains(&suite.suite()));
     provider
 }

@@ -20,8 +20,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub use self::ciphers::ring_provider;
 use rustls::client::ResolvesClientCert;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -123,7 +123,7 @@ impl TlsSettings<'_> {
         };
         let pem = read_lines(key).map_err(|error| unread().cause(error))?;
         let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| unread().cause(error))?;
-        CertifiedKey::from_der(certificates, der, &ring::default_provider()).map_err(|error| {
+        CertifiedKey::from_der(certificates, der, &ring_provider()).map_err(|error| {
             let what = format!("could not use certificate {} with key {}", certificate.display(), key.display());
             self.fault(what).hint(format!("{certificate_setting} and {key_setting} must belong together")).cause(error)
         })

@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         }
     };
     // Two dependencies could each bring a crypto provider, so choose one for the process.
-    if rustls::crypto::ring::default_provider().install_default().is_err() {
+    if waljet_tls::ring_provider().install_default().is_err() {
         return outcome(Err(halt(START, "could not install the TLS provider").into()));
     }
     let result = cli::dispatch(&mut cli);

@@ -79,6 +79,9 @@ async fn secure(host: &str, tcp: TcpStream) -> Result<Box<dyn Duplex>> {
     let Some(authority) = std::env::var_os(AUTHORITY) else { return Ok(Box::new(tcp)) };
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority).context("read the authority")?)?;
-    let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let config = ClientConfig::builder_with_provider(waljet_tls::ring_provider().into())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(host.to_owned().try_into()?, tcp).await?))
 }

@@ -85,10 +85,7 @@ fn value(random: &mut Rng, name: &str) -> Option<String> {
         // One that does not exist is shown by its number, whatever the search path.
         name if name.starts_with("reg") => oid(r),
         "int4range" | "int8range" | "numrange" | "daterange" | "tsrange" | "tstzrange" => range(r, name)?,
-        name => match name.strip_suffix("multirange") {
-            Some(of) => format!("{{{}}}", range(r, &format!("{of}range"))?),
-            None => return None,
-        },
+        name => format!("{{{}}}", range(r, &format!("{}range", name.strip_suffix("multirange")?))?),
     })
 }
 

@@ -13,7 +13,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::server::TlsStream;
@@ -175,8 +174,8 @@ pub(crate) fn tls_server(authority: &Authority, protocols: &[&str]) -> Result<Tl
     }
     let chain = vec![CertificateDer::from_pem_file(authority.path("server.crt"))?];
     let key = PrivateKeyDer::from_pem_file(authority.path("server.key"))?;
-    let builder =
-        ServerConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions()?;
+    let builder = ServerConfig::builder_with_provider(waljet_tls::ring_provider().into())
+        .with_safe_default_protocol_versions()?;
     let mut config = builder.with_no_client_auth().with_single_cert(chain, key)?;
     config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
     Ok(Arc::new(config).into())

@@ -6,7 +6,6 @@ use anyhow::{Result, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
@@ -52,8 +51,8 @@ async fn the_hint_names_the_iteration_count_or_the_channel_binding() -> Result<(
 
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(of_server.path("ca.crt"))?)?;
-    let builder =
-        ClientConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions()?;
+    let builder = ClientConfig::builder_with_provider(waljet_tls::ring_provider().into())
+        .with_safe_default_protocol_versions()?;
     let connector = TlsConnector::from(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()));
     let (acceptor, listener) = (tls_server(&of_proxy, &[])?, TcpListener::bind("127.0.0.1:0").await?);
     rig.set("postgres.url", &url(listener.local_addr()?.port()))?;

@@ -113,7 +113,7 @@ impl Collector {
 pub(crate) fn acceptor(authority: &Authority) -> Result<TlsAcceptor> {
     let chain = CertificateDer::pem_file_iter(authority.path("server.crt"))?.collect::<Result<Vec<_>, _>>()?;
     let key = PrivateKeyDer::from_pem_file(authority.path("server.key"))?;
-    let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
+    let provider = Arc::new(waljet_tls::ring_provider());
     let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     Ok(Arc::new(builder.with_no_client_auth().with_single_cert(chain, key)?).into())
 }

@@ -72,7 +72,7 @@ async fn a_handler_that_ends_its_transaction_fails_with_sqlx() -> Result<()> {
     let working = worker.named("billing").worker_for("order.*").lanes(2).attempts(1).run(async |tx, event| {
         sqlx::query(EFFECT).bind(event.aggregate_id()).bind(event.json::<i32>()?).execute(&mut **tx).await?;
         let mistake = mistake(event, &is_broken);
-        _ = tx.execute(&*mistake).await;
+        _ = tx.execute(sqlx::AssertSqlSafe(&*mistake)).await;
         if writes_again(&mistake) {
             sqlx::query(EFFECT).bind(mistake).bind(0).execute(&mut **tx).await?;
         }

@@ -38,6 +38,7 @@ pub(crate) fn config(
     authorities: Option<&Path>,
     identity: Option<(PathBuf, PathBuf)>,
 ) -> Result<ClientConfig, BoxedError> {
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange; a service can install another provider")]
     let provider = CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()));
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(match authorities {

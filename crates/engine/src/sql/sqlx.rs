@@ -2,7 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use sqlx::postgres::PgRow;
-use sqlx::{Executor, PgConnection, PgPool, Postgres, Row as _, Transaction};
+use sqlx::{AssertSqlSafe, Executor, PgConnection, PgPool, Postgres, Row as _, Transaction};
 
 use super::{Connection, Pool, Row, SqlError};
 
@@ -33,6 +33,8 @@ impl Pool for PgPool {
 
 impl Connection for PgConnection {
     fn rows<'a>(&'a mut self, sql: &'a str, parameters: &'a [String]) -> BoxFuture<'a, Result<Vec<Row>, SqlError>> {
+        // Values are parameters, or were quoted by the caller.
+        let sql = AssertSqlSafe(sql);
         let rows = if parameters.is_empty() {
             self.fetch_all(sql)
         } else {

@@ -193,8 +193,8 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             return;
         }
         // Additional tables get a default prefix for numeric ids, so for them an empty prefix must be written out.
-        self.table.id_prefix =
-            Some(self.keep(prefix.to_owned(), findings)).filter(|_| !prefix.is_empty() || !is_first_table);
+        let learned = self.keep(prefix.to_owned(), findings);
+        self.table.id_prefix = (!prefix.is_empty() || !is_first_table).then_some(learned);
     }
 
     /// Finds the column that is the whole body. Failing that, learns a template if at least half the bodies are JSON.

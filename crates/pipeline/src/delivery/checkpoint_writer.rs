@@ -149,7 +149,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
 
     /// Runs the journal's maintenance, and writes the pages that a long transaction fills between two checkpoints.
     pub(crate) async fn maintain_journal(&self) -> Infallible {
-        let Some(recorder) = self.recorder.get() else { return pending().await };
+        let Some(recorder) = self.recorder.get() else { pending().await };
         let write_pages = async {
             loop {
                 // The next checkpoint reports a fault, too.

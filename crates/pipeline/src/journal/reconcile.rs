@@ -81,8 +81,6 @@ pub(super) fn reconcile(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::single_range_in_vec_init, reason = "sets of sequences are lists of ranges")]
-
     use std::ops::RangeInclusive;
 
     use super::JournalChange::{Deleted, RaiseFloor};

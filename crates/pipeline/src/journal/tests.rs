@@ -1,7 +1,5 @@
 //! Unit tests of the journal's boundary cases, which the simulations rarely hit.
 
-#![allow(clippy::single_range_in_vec_init, reason = "sets of sequences are lists of ranges")]
-
 mod records;
 mod refills;
 mod requests;

@@ -527,7 +527,6 @@ impl State {
     }
 
     /// Stores a message or a batch that has arrived, and returns the response, as a sink passes it on.
-    #[allow(clippy::result_large_err, reason = "a sink returns this type")]
     fn store(&mut self, message: PendingPublish) -> Result<Ack, Rejection> {
         let PendingPublish { fence, token, expected, arrives: now, messages, .. } = message;
         let rejected = |fault| Err(Rejection { token: Some(token), fault });
@@ -571,7 +570,6 @@ impl State {
 
     /// Stores the messages of a fast-ingest batch one by one. `first` is the token of the first one, and `is_torn` says
     /// that a message after them was lost.
-    #[allow(clippy::result_large_err, reason = "a sink returns this type")]
     fn store_fast_batch(
         &mut self,
         messages: Vec<SimulatedMessage>,

@@ -75,7 +75,7 @@ impl Case {
         };
         let server = |history, end, switch: Option<u64>| {
             let switch_points = switch.map(|lsn| vec![(1, Lsn(lsn))]);
-            Fact::Known(ServerFacts { history, wal_end: Some(Lsn(end)).filter(|_| !polls), switch_points })
+            Fact::Known(ServerFacts { history, wal_end: (!polls).then_some(Lsn(end)), switch_points })
         };
         let promoted = History { timeline: 2, ..FIRST };
         let sample = |now, has_event: bool| {

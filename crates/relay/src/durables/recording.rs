@@ -32,7 +32,7 @@ pub(crate) async fn run(
     shared: SharedConnection,
     checkpoint_sequence: impl Fn() -> Option<u64>,
 ) -> Infallible {
-    let Some(journal) = super::table(config, Some(shared)) else { return pending().await };
+    let Some(journal) = super::table(config, Some(shared)) else { pending().await };
     let mut recorder = ConsumerRecorder::new(config, journal);
     let (mut interval, mut has_warned) = (STARTUP_INTERVAL, false);
     loop {

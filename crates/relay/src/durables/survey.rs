@@ -59,7 +59,7 @@ impl<'a> Survey<'a> {
         let stream = StreamOfJournal::connect(&config.nats, &config.stream).await?;
         let found = match stream.state().await {
             Err(fault) if fault.code == STREAM_MISSING => None,
-            state => Some(state?).filter(|_| !outlook.deletes_stream),
+            state => (!outlook.deletes_stream).then_some(state?),
         };
         let exists = found.is_some();
         // A new stream gets the settings of the lost one.

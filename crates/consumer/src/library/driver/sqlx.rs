@@ -192,7 +192,7 @@ async fn open<'c>(
 ) -> Result<(Transaction<'c, Postgres>, bool), Failed> {
     handlers.prepare(connection, claim_attempts).await?;
     let statements = format!("BEGIN; {}", delivery.statement_after_begin(handlers.guard()));
-    let mut tx = claim_attempts.within(connection.begin_with(statements)).await?;
+    let mut tx = claim_attempts.within(connection.begin_with(sqlx::AssertSqlSafe(statements))).await?;
     let is_new = handlers.admit(&mut tx, delivery, claim_attempts).await?;
     Ok((tx, is_new))
 }

@@ -40,7 +40,7 @@ impl MockTlsServer {
         let certificate = CertificateDer::from_pem_file(authority.path("server.crt")).unwrap();
         let chain = vec![certificate.clone(); bytes.div_ceil(certificate.len())];
         let key = PrivateKeyDer::from_pem_file(authority.path("server.key")).unwrap();
-        let config = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let config = ServerConfig::builder_with_provider(waljet_tls::ring_provider().into());
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let mut config = config.with_single_cert(chain, key).unwrap();
         config.session_storage = ServerSessionMemoryCache::new(100 * TARGETS);

@@ -188,7 +188,7 @@ fn sender_timeout(settings: &Settings) -> Check {
 /// Fails if the relay would count as a synchronous standby by accident. Warns if the setting names it: each commit then
 /// waits for the relay, even while NATS is unavailable. On a standby, the setting has no effect.
 fn synchronous(control: &ControlConnection, settings: &Settings, options: &SourceOptions) -> Option<Check> {
-    let names = Some(settings.text(STANDBY_NAMES)).filter(|_| !control.standby)?;
+    let names = (!control.standby).then(|| settings.text(STANDBY_NAMES))?;
     let ours = options.connect.application_name();
     match StandbyNames::allowing_stream(names, ours) {
         Ok(StandbyNames::Relay) => {}
