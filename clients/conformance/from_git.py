@@ -49,11 +49,9 @@ def install(folder: Path) -> None:
         subprocess.run(command, cwd=cwd, env=variables, check=True)
 
     url, crate = CLIENTS.parent.as_uri(), folder / "billing"
-    # The pip of Python 3.11 refuses a URL without a host.
-    for_pip = url.replace("file://", "git+file://localhost")
     commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=CLIENTS, text=True).strip()
     run(sys.executable, "-m", "venv", "venv")
-    run(folder / "venv/bin/pip", "install", f"waljet[psycopg] @ {for_pip}@{commit}#subdirectory=clients/python")
+    run(folder / "venv/bin/pip", "install", f"waljet[psycopg] @ git+{url}@{commit}#subdirectory=clients/python")
     (folder / "billing.py").write_text(PYTHON_WORKER)
 
     source = ["--git", url, "--rev", commit]

@@ -5,7 +5,7 @@ FROM rust:1.100-slim-bookworm AS program
 COPY --from=sources . /sources
 RUN cargo install --locked --path /sources/crates/waljet --root /out
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY --from=program /out/bin/waljet /usr/local/bin/
 COPY --from=nats:2.15.1 /nats-server /usr/local/bin/
 COPY --from=sources clients/python /library

@@ -29,7 +29,7 @@ services:
       retries: 30
 
   receiver:
-    image: python:3.13-slim
+    image: python:3.15-slim
     command: ["python", "receiver.py"]
     environment:
       LISTEN: receiver:8099

@@ -25,18 +25,6 @@ DEFAULTS = {
 }
 
 
-class _EncryptedClient(Client):
-    """Sends no login without TLS. Before 2.17, the client starts TLS only if the server's greeting demands it."""
-
-    def _connect_command(self) -> bytes:
-        # The client has no public hook between the greeting and the login.
-        scheme = self._current_server.uri.scheme if self._current_server else ""
-        has_tls = scheme == "wss" or (scheme != "ws" and self._server_info.get("tls_required"))
-        if not has_tls and not getattr(self, "_transport_encrypted", False):
-            raise nats.errors.Error("secure connection not available: TLS is configured, so let the server require it")
-        return super()._connect_command()
-
-
 class Broker:
     def __init__(self, name: str, options: str | Mapping[str, Any] | None, receive: Callable[[Msg], Awaitable[None]]):
         given = {"servers": options} if isinstance(options, str) else dict(options or {})
@@ -49,9 +37,7 @@ class Broker:
         callbacks = {"error_cb": self._log, "reconnected_cb": self._log_connection}
         self._options: dict[str, Any] = {**DEFAULTS, "name": name, **callbacks, **given, "servers": servers}
         self._name, self._receive = name, receive
-        needs_tls = not given.get("tls_handshake_first") and (given.get("tls") or "tls://" in str(urls).lower())
-        self._new_client = _EncryptedClient if needs_tls else Client
-        self._client: Client = self._new_client()
+        self._client = Client()
         self._inbox = ""
         self._last_error = ""
         self._connecting: asyncio.Task[Any] | None = None
@@ -77,7 +63,7 @@ class Broker:
                 await asyncio.sleep(1)
                 if self._client.is_reconnecting:
                     _abort_former_connection(self._client)
-            self._client, self._inbox = self._new_client(), ""
+            self._client, self._inbox = Client(), ""
 
     async def send(self, subject: str, body: bytes) -> None:
         try:
@@ -94,7 +80,7 @@ class Broker:
 
     async def close(self) -> None:
         """Ends `stay_connected`, and closes the connection, also if it is still being opened."""
-        # In Python 3.11, `asyncio.wait_for` in the client ignores a cancellation that comes together with its result.
+        # The client ignores a cancellation that comes while it waits to flush its commands.
         while self._connecting and self._connecting.cancel():
             await asyncio.wait([self._connecting], timeout=0.1)
         # The client raises AssertionError if it has never tried to connect.
