@@ -74,6 +74,9 @@ jobs:
           pattern: packages-*
           merge-multiple: true
           path: target/packages
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.15"
       - name: Start PostgreSQL
         run: |
           programs=$(./tools.sh | sed -n 's/^WALJET_PG_BIN=//p')
