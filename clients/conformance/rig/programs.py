@@ -12,7 +12,7 @@ from pathlib import Path
 CLIENTS = Path(__file__).resolve().parents[2]
 UNAVAILABLE = 77
 # Only long forms install it.
-UV = "uv==0.13.8"
+UV = "uv==0.14.1"
 
 
 @dataclass(frozen=True)
