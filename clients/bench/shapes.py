@@ -43,7 +43,7 @@ class Shape:
     # The number of timers that are not due during the benchmark.
     waiting_timers: int = 0
 
-    def in_groups(self, size: int) -> "Shape":
+    def in_groups(self, size: int) -> Shape:
         """Handlers with a limit stay as they are, because they cannot have groups."""
 
         def grouped(handlers: Sequence[Handler]) -> list[Handler]:

@@ -60,7 +60,7 @@ class Sample:
     wal: float | None = None
 
     @classmethod
-    def of(cls, effects: int, seconds: float, cpu_before: dict[str, float], cpu_after: dict[str, float]) -> "Sample":
+    def of(cls, effects: int, seconds: float, cpu_before: dict[str, float], cpu_after: dict[str, float]) -> Sample:
         cpu = {part: (cpu_after[part] - cpu_before[part]) / max(effects, 1) * 1e6 for part in cpu_before}
         return cls(effects / seconds, cpu)
 

@@ -40,7 +40,7 @@ class Entry:
     def kind(self) -> str:
         return "limit" if "alone" in self.contestant else "ours" if "waljet" in self.label else "other"
 
-    def is_compared_with(self, other: "Entry") -> bool:
+    def is_compared_with(self, other: Entry) -> bool:
         """Compares waljet with each queue, with the effect alone, and with itself without failures or `serve`."""
         if self.kind != "ours" or self.language != other.language or other.has_serve:
             return False

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, timezone
 from email.header import Header, decode_header
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 import nats
@@ -22,7 +22,6 @@ from psycopg.rows import dict_row
 from rig.process import PATIENCE, environment, wait_for
 from rig.servers import Nats, Postgres, program, temporary_folder
 
-T = TypeVar("T")
 Row = dict[str, Any]
 Message = tuple[str, dict[str, str], Any]
 
@@ -71,7 +70,7 @@ class Team:
         self.db.execute("CREATE SCHEMA public")
         self.jetstream(delete_streams)
 
-    def jetstream(self, action: Callable[[JetStreamContext], Awaitable[T]]) -> T:
+    def jetstream[T](self, action: Callable[[JetStreamContext], Awaitable[T]]) -> T:
         async def run() -> T:
             async with await nats.connect(self.url) as client:
                 return await action(client.jetstream(timeout=PATIENCE))

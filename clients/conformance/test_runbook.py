@@ -7,7 +7,7 @@ import re
 import shlex
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import nats
 import psycopg
@@ -18,8 +18,6 @@ from rig.pages import block_of
 from rig.process import PATIENCE, Process, free_port, wait_for
 from rig.real import stream
 from rig.servers import Nats, Postgres, answers, program, temporary_folder
-
-T = TypeVar("T")
 
 RUNBOOK = "../docs/relay/runbook.md"
 GAP = 4
@@ -87,7 +85,7 @@ class Installation:
         self.relay.start()
         self._wait_until_ready()
 
-    def jetstream(self, action: Callable[[JetStreamContext], Awaitable[T]]) -> T:
+    def jetstream[T](self, action: Callable[[JetStreamContext], Awaitable[T]]) -> T:
         async def connected() -> T:
             async with await nats.connect(self._nats.url) as client:
                 return await action(client.jetstream(timeout=PATIENCE))

@@ -41,7 +41,7 @@ class Event:
     headers: Mapping[str, str] = field(default_factory=dict)
     id: str = field(default_factory=lambda: str(uuid.uuid4()))
 
-    def copy_for(self, consumer: "Consumer") -> "Event":
+    def copy_for(self, consumer: Consumer) -> Event:
         """Returns the same event with an id that only this consumer has, since ids are unique in the outbox."""
         return replace(self, id=str(uuid.uuid5(uuid.UUID(self.id), consumer.name)))
 

@@ -25,7 +25,7 @@ class Fleet:
     def __init__(self, members: Sequence[Member]) -> None:
         self.members = members
 
-    def having(self, feature: str) -> "Fleet":
+    def having(self, feature: str) -> Fleet:
         return Fleet([member for member in self.members if feature not in member.program.lacks])
 
     def publish(self, *events: Event) -> None:

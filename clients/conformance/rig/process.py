@@ -14,9 +14,6 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 # No test measures time. This only ends a test that would wait forever.
 PATIENCE = 120.0
@@ -122,7 +119,7 @@ def is_expected(ended: int, code: int | tuple[int, ...]) -> bool:
     return ended in code if isinstance(code, tuple) else ended == code
 
 
-def run_patiently(arguments: Sequence[str], run: Callable[[], T]) -> T:
+def run_patiently[T](arguments: Sequence[str], run: Callable[[], T]) -> T:
     """`waljet status` gives each server 3 s, which a busy machine can exceed. Only then is the command repeated."""
     for _ in range(3):
         result = run()
@@ -131,7 +128,7 @@ def run_patiently(arguments: Sequence[str], run: Callable[[], T]) -> T:
     return result
 
 
-def wait_for(what: str, condition: Callable[[], T | None], patience: float = PATIENCE) -> T:
+def wait_for[T](what: str, condition: Callable[[], T | None], patience: float = PATIENCE) -> T:
     """Returns the first result of the condition that is true."""
     deadline, pause = time.monotonic() + patience, 0.01
     while not (result := condition()):

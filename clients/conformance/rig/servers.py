@@ -34,7 +34,7 @@ def temporary_folder() -> Iterator[Path]:
     folder.chmod(0o755)
     try:
         yield folder
-    except (Exception, pytest.fail.Exception):
+    except Exception, pytest.fail.Exception:
         # The folder is gone when pytest makes its report.
         keep_logs(log for log in LOGS.copy() if log.is_relative_to(folder))
         raise

@@ -174,7 +174,7 @@ def main() -> None:
                     id = waljet.publish(tx, name, aggregate.sent, data.sent, **details)
                     if _warned:
                         raise ValueError(_warned)
-            except (TypeError, ValueError, psycopg.DataError):
+            except TypeError, ValueError, psycopg.DataError:
                 if not (aggregate.is_odd or tenant.is_odd or data.is_odd):
                     raise
             else:

@@ -260,7 +260,7 @@ class State(enum.Enum):
 @dataclasses.dataclass
 class Line:
     price: decimal.Decimal
-    parts: "list[Line]" = dataclasses.field(default_factory=list)
+    parts: list[Line] = dataclasses.field(default_factory=list)
 
 
 @dataclasses.dataclass

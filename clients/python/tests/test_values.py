@@ -91,7 +91,7 @@ class Nested(BaseModel):
     payment: Annotated[Card | Cash, Field(discriminator="kind")]
     plain: Plain
     checked: Checked
-    child: "Nested | None" = None
+    child: Nested | None = None
 
 
 class Revealed(BaseModel):

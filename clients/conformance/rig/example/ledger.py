@@ -22,7 +22,7 @@ class Route:
     table: str | None
     """Where the consumer writes its effects. A target has none."""
 
-    def takes(self, event: "Event") -> bool:
+    def takes(self, event: Event) -> bool:
         return any(fnmatch(event.type, pattern) for pattern in self.types)
 
 

@@ -42,7 +42,7 @@ def why_unavailable() -> str | None:
 
 
 @contextlib.contextmanager
-def new_network() -> Iterator["Network"]:
+def new_network() -> Iterator[Network]:
     """Meanwhile, this thread reaches only the hosts. So do the threads and processes that it starts."""
     with contextlib.closing(_Namespaces.new()) as hub, hub.entered(), contextlib.ExitStack() as cleanup:
         _ip("link add switch type bridge", *_configuration("switch", OWN_ADDRESS))
@@ -54,16 +54,16 @@ class Network:
         self.hosts: list[Host] = []
         self._cleanup = cleanup
 
-    def host(self, name: str) -> "Host":
+    def host(self, name: str) -> Host:
         host = Host(name, ADDRESSES[len(self.hosts)])
         self._cleanup.callback(host.vanish)
         self.hosts.append(host)
         return host
 
-    def at(self, address: object) -> "Host":
+    def at(self, address: object) -> Host:
         return next(host for host in self.hosts if host.address == str(address))
 
-    def cut(self, host: "Host", others: Iterable["Host"] | None = None) -> None:
+    def cut(self, host: Host, others: Iterable[Host] | None = None) -> None:
         """Drops the packets between a host and some others, or all others. The test still reaches each of them."""
         peers = [peer for peer in (self.hosts if others is None else others) if peer is not host]
         host.lose_packets_to(peers)
@@ -112,7 +112,7 @@ class Host:
         self._namespaces.close()
         self._namespaces = None
 
-    def lose_packets_to(self, peers: Iterable["Host"]) -> None:
+    def lose_packets_to(self, peers: Iterable[Host]) -> None:
         """They go to a network card that does not exist. This needs no firewall, and the sender gets no error."""
         self._unreached |= {peer.address for peer in peers}
         self._configure([_neighbor("eth0", address, NOBODYS_MAC) for address in self._unreached])
@@ -135,7 +135,7 @@ class _Namespaces:
         self.network = Path(f"/proc/{os.getpid()}/fd/{self._files['net']}")
 
     @classmethod
-    def new(cls) -> "_Namespaces":
+    def new(cls) -> _Namespaces:
         # Entering the present ones shows that there is a way back.
         with contextlib.closing(cls()) as present, present.entered():
             _check(LIBC.unshare(sum(CLONE_FLAGS.values())))

@@ -36,7 +36,7 @@ READER_OF_SLOT = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = 
 OWNER_OF_LEASE = "SELECT owner_pid FROM waljet.checkpoint"
 
 
-def hosted_site(mode: str, source: str) -> contextlib.AbstractContextManager["HostedSite"]:
+def hosted_site(mode: str, source: str) -> contextlib.AbstractContextManager[HostedSite]:
     if reason := network.why_unavailable() or certificates.why_unavailable():
         pytest.skip(reason)
     return in_new_folder(f"hosts-{mode}-{source}", lambda folder, cleanup: HostedSite(folder, cleanup, mode, source))

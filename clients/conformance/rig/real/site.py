@@ -9,7 +9,6 @@ import tempfile
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
 
 import psycopg
 
@@ -25,9 +24,6 @@ FAILOVER_PAGE = "../docs/reference/failover.md"
 CREATE_DATABASE = ("CREATE ROLE shop LOGIN REPLICATION", "CREATE DATABASE shop OWNER shop")
 PARTS = ("--with", "dispatch,deliver")
 SEED = int(os.environ.get("WALJET_SEED", 1))
-
-
-S = TypeVar("S", bound="Site")
 
 
 class Site:
@@ -155,7 +151,7 @@ def new_site(scenario: str, mode: str) -> contextlib.AbstractContextManager[Site
 
 
 @contextlib.contextmanager
-def in_new_folder(name: str, create: Callable[[Path, contextlib.ExitStack], S]) -> Iterator[S]:
+def in_new_folder[S: Site](name: str, create: Callable[[Path, contextlib.ExitStack], S]) -> Iterator[S]:
     """A failure keeps its folder."""
     folder = Path(tempfile.mkdtemp(prefix=f"waljet-{name}-"))
     folder.chmod(0o755)

@@ -129,7 +129,7 @@ class Stream:
         self.nats.servers[0].wait_until("to be healthy", self.nats.healthy)
 
     @contextlib.contextmanager
-    def _connect(self) -> Iterator["_Connection"]:
+    def _connect(self) -> Iterator[_Connection]:
         port = int(self.nats.url.rpartition(":")[2])
         with socket.create_connection(("127.0.0.1", port), PATIENCE) as link, link.makefile("rb") as lines:
             link.sendall(b'CONNECT {"verbose": false, "headers": true, "no_responders": true}\r\n')

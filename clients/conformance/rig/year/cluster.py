@@ -55,12 +55,12 @@ class Cluster:
         self._server = Process(self._home, command, user=server_user())
         self.wait_until("to accept connections", "true")
 
-    def start_as_standby(self, port: int, primary: "Cluster") -> None:
+    def start_as_standby(self, port: int, primary: Cluster) -> None:
         (self.data / "standby.signal").touch()
         self.start(port, f"primary_conninfo={primary.url()}", "cluster_name=standby")
         primary.wait_until("to stream", "state = 'streaming' FROM pg_stat_replication WHERE usename = 'postgres'")
 
-    def start_at_restore_point(self, port: int, name: str, original: "Cluster") -> None:
+    def start_at_restore_point(self, port: int, name: str, original: Cluster) -> None:
         (self.data / "recovery.signal").touch()
         archive = f"restore_command=cp '{original.data}/pg_wal/%f' %p"
         self.start(port, archive, f"recovery_target_name={name}", "recovery_target_action=promote")
@@ -77,7 +77,7 @@ class Cluster:
         self.crash()
         shutil.rmtree(self.data)
 
-    def base_backup(self) -> "Cluster":
+    def base_backup(self) -> Cluster:
         """From now on, this cluster keeps the WAL that the backup needs to follow it."""
         backup = Cluster(self._home.parent, self.binaries, self._cleanup)
         self.sql("SELECT pg_create_physical_replication_slot('backup', true)")
@@ -85,7 +85,7 @@ class Cluster:
         self.run("pg_basebackup", *options.split(), f"--dbname={self.url()}", f"--pgdata={backup.data}")
         return backup
 
-    def snapshot(self) -> "Cluster":
+    def snapshot(self) -> Cluster:
         """Copies the disk in one moment. Unlike a restored backup, the copy has the slots and stays on the timeline."""
         copy = Cluster(self._home.parent, self.binaries, self._cleanup)
         with self._frozen():
@@ -93,7 +93,7 @@ class Cluster:
         (copy.data / "postmaster.pid").unlink()
         return copy
 
-    def upgrade_from(self, old: "Cluster") -> None:
+    def upgrade_from(self, old: Cluster) -> None:
         sides = [f"--old-bindir={old.binaries}", f"--old-datadir={old.data}", f"--new-datadir={self.data}"]
         ports = [f"--old-port={free_port()}", f"--new-port={free_port()}"]
         self.run("pg_upgrade", "--username=postgres", "--link", "--no-sync", *sides, *ports)

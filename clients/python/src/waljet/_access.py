@@ -9,14 +9,12 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from contextvars import Context
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from ._adapter import Adapter
 
-T = TypeVar("T")
 
-
-def complete(steps: Coroutine[Any, Any, T]) -> T:
+def complete[T](steps: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that never waits, without an event loop."""
     try:
         steps.send(None)
@@ -27,7 +25,7 @@ def complete(steps: Coroutine[Any, Any, T]) -> T:
 
 
 @types.coroutine
-def in_context(context: Context, steps: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
+def in_context(context: Context, steps: Coroutine[Any, Any, None]) -> Generator[Any, Any]:
     """Awaits a coroutine with other context variables. A task of asyncio could do so only in an event loop."""
     resume: Callable[[Any], Any] = steps.send
     value: Any = None

@@ -10,12 +10,10 @@ from contextlib import (
     nullcontext,
 )
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from . import _statement
 from ._handler import is_asynchronous
-
-T = TypeVar("T")
 
 # waljet.claim makes each COMMIT fail that does not follow this statement.
 ALLOW_COMMIT = "CLOSE waljet_guard"
@@ -91,7 +89,7 @@ class Adapter:
             raise TypeError(f"{type(self).__name__} has no {needed}(), so its handlers need {other}")
         return handler
 
-    async def in_thread_of_handler(self, function: Callable[[], T]) -> T:
+    async def in_thread_of_handler[T](self, function: Callable[[], T]) -> T:
         """For an adapter that turns an `async def` into a `def`: runs the function where the connection lives."""
         raise TypeError("this handler is a def, so it needs `with` and not `async with`")
 
@@ -106,7 +104,7 @@ class Adapter:
         """Closes connections that the adapter has opened. The last worker that uses it calls this at its end."""
 
     @asynccontextmanager
-    async def _apart(self) -> AsyncIterator["Adapter"]:
+    async def _apart(self) -> AsyncIterator[Adapter]:
         """For `Worker.declare`: an adapter whose connections reach no other event loop, and no forked process."""
         yield self
 

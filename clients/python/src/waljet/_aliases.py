@@ -9,7 +9,6 @@ Pydantic also makes a Decimal from a float, which has lost digits. So such a fie
 import dataclasses
 import functools
 import json
-import types
 import typing
 from collections import abc
 from contextlib import suppress
@@ -51,7 +50,7 @@ def readable(model: type, payload: bytes) -> bytes | str:
         return payload
     try:
         return json.dumps(_renamed(model, json.loads(payload, parse_float=Decimal)), default=float)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # Pydantic says what is wrong with it.
         return payload
 
@@ -85,7 +84,7 @@ def _needs_help_anywhere(model: type) -> bool:
 
 def _wants_decimal(annotation: Any) -> bool:
     annotation = _unwrapped(annotation)
-    if typing.get_origin(annotation) not in (typing.Union, types.UnionType):
+    if typing.get_origin(annotation) is not typing.Union:
         return annotation is Decimal
     choices = [_unwrapped(choice) for choice in typing.get_args(annotation)]
     # Pydantic would choose `float` for the number, and `str` for its string.
@@ -99,7 +98,7 @@ def _renamed(annotation: Any, value: Any) -> Any:
         return value
     annotation = _unwrapped(annotation)
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if origin in (typing.Union, types.UnionType):
+    if origin is typing.Union:
         return _renamed(max(arguments, key=lambda choice: _likeness(_unwrapped(choice), value)), value)
     if isinstance(value, dict) and (shape := _shape_of(annotation)):
         return _renamed_object(shape, value)
@@ -214,7 +213,7 @@ def _has(value: Any, path: Path) -> bool:
             if isinstance(value, str):
                 return False
             value = value[step]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return False
     return True
 

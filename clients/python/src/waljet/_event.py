@@ -4,19 +4,9 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Protocol
+from typing import Any, Protocol
 
 from ._errors import Rejected
-
-# Python 3.11 has no defaults for type variables, but its type checkers have.
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    Data = TypeVar("Data", default=Any)
-else:
-    from typing import TypeVar
-
-    Data = TypeVar("Data")
 
 _UNPARSED: Any = object()
 _DECODER = json.JSONDecoder()
@@ -39,7 +29,7 @@ class Transactions(Protocol):
 
 
 @dataclass(slots=True, kw_only=True)
-class Event(Generic[Data]):
+class Event[Data = Any]:
     """An event of the outbox. With `on(…, data=Order)`, annotate it as `Event[Order]`."""
 
     id: str

@@ -2,12 +2,11 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
 from ._log import warn_once
 from ._statement import Rows
 
-OutboxRow: TypeAlias = Mapping[str, str | None]
+type OutboxRow = Mapping[str, str | None]
 
 # Only a longer payload is worth a statement.
 ORDINARY_LENGTH = 32 * 1024

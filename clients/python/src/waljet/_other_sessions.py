@@ -49,7 +49,7 @@ class _Use:
     """What a handler has done with one other session."""
 
     thread: int = field(default_factory=threading.get_ident)
-    task: "asyncio.Task[Any] | None" = field(default_factory=current_task)
+    task: asyncio.Task[Any] | None = field(default_factory=current_task)
     has_begun: bool = False
     has_writes: bool = False
     # It is on the handler's connection, or in autocommit mode. So what it flushes is not lost.

@@ -105,7 +105,7 @@ class _Converters:
             return _scalar(annotation.__name__, *SCALARS[annotation])
         if origin is typing.Literal:
             return _choice([(choice, choice) for choice in arguments])
-        if origin in (typing.Union, types.UnionType):
+        if origin is typing.Union:
             return self._union(arguments)
         if origin in (list, abc.Sequence) or (origin is tuple and arguments[1:] == (...,)):
             return _array(self.of(arguments[0] if arguments else Any), tuple if origin is tuple else list)

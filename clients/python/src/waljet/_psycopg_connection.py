@@ -8,7 +8,7 @@ import functools
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import psycopg
 from psycopg import AsyncConnection, Connection, generators
@@ -20,7 +20,7 @@ from . import _watch
 from ._errors import ConnectionLost, describe
 from ._log import log
 
-AnyConnection = TypeVar("AnyConnection", Connection[Any], AsyncConnection[Any])
+type AnyConnection = Connection[Any] | AsyncConnection[Any]
 
 CLOSED: Any = FinishedPGconn()
 ALL_IS_SENT = 0
@@ -30,7 +30,7 @@ GOOD_RESULTS = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
 CANCEL_PATIENCE = 5.0
 
 
-class Loan(Generic[AnyConnection]):
+class Loan[C: AnyConnection]:
     """Gives a second object for the same connection, which is closed after the block.
 
     A task or thread that the handler has left behind may still have `tx`. With the connection itself, it would write in
@@ -39,11 +39,11 @@ class Loan(Generic[AnyConnection]):
 
     __slots__ = ("_connection", "_tx")
 
-    def __init__(self, connection: AnyConnection) -> None:
-        self._connection: AnyConnection = connection
-        self._tx: AnyConnection = connection
+    def __init__(self, connection: C) -> None:
+        self._connection: C = connection
+        self._tx: C = connection
 
-    def __enter__(self) -> AnyConnection:
+    def __enter__(self) -> C:
         # Tracers such as ddtrace wrap the connection in a proxy, which cannot be copied.
         if not hasattr(self._connection, "__wrapped__"):
             # This is what `copy.copy` would do, after a search that takes five times as long.

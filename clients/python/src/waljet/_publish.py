@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, TypedDict, Unpack, cast, overload
 from zoneinfo import ZoneInfo
 
 from . import _timer, _watch
@@ -18,8 +18,6 @@ from ._message_size import READ_LIMIT, OutboxRow, large_ones, warn_of_too_large
 from ._row import Details, NewEvent, checked_aggregate, row
 from ._statement import AsyncTransaction, Callback, Rows, Values, connection_of, execute, execute_async
 from ._timer import Timing
-
-T = TypeVar("T")
 
 OUTBOX = "public.outbox"
 COLUMNS = {
@@ -64,7 +62,7 @@ class _Arguments(Details, Timing, Options):
 
 
 @dataclass(slots=True)
-class _Call(Generic[T]):
+class _Call[T]:
     """The statement of a public function, and how its rows become that function's result."""
 
     name: str
@@ -242,7 +240,7 @@ def _warning(alone: bool) -> Callback:
     return warn
 
 
-def _run(
+def _run[T](
     tx: object, call: _Call[T], if_alone: Callback = None, large: Sequence[OutboxRow] = ()
 ) -> T | Coroutine[Any, Any, T]:
     with call.surrounding():

@@ -2,13 +2,11 @@
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from . import _statement
 from ._adapter import ALLOW_COMMIT, Adapter, literal
 from ._errors import ENDED
-
-T = TypeVar("T")
 
 # Like the guard of waljet.claim, which a test's database need not have: COMMIT reads this cursor, and so fails.
 GUARD = f"DECLARE waljet_guard CURSOR WITH HOLD FOR SELECT CAST({literal(ENDED)} || left(random() || '', 0) AS integer)"
@@ -80,5 +78,5 @@ class Savepoints(Adapter):
             for statement in BEFORE_COMMIT:
                 await self.execute_async(tx, statement)
 
-    async def in_thread_of_handler(self, function: Callable[[], T]) -> T:
+    async def in_thread_of_handler[T](self, function: Callable[[], T]) -> T:
         return await self._database.in_thread_of_handler(function)

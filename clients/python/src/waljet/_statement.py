@@ -2,13 +2,13 @@
 
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias, cast
+from typing import Any, Protocol, cast
 
 from . import _driver
 
-Rows: TypeAlias = Sequence[Sequence[Any]]
-Values: TypeAlias = Mapping[str, object]
-Callback: TypeAlias = Callable[[], None] | None
+type Rows = Sequence[Sequence[Any]]
+type Values = Mapping[str, object]
+type Callback = Callable[[], None] | None
 
 ON_SQLITE = (
     "tx belongs to SQLite; expected PostgreSQL. In a test with SQLite, mock the function of waljet that you call"
@@ -27,7 +27,7 @@ class _Asyncpg(Protocol):
     async def fetchval(self, query: str, /) -> Any: ...
 
 
-AsyncTransaction: TypeAlias = _AsyncConnection | _AsyncCursor | _Asyncpg
+type AsyncTransaction = _AsyncConnection | _AsyncCursor | _Asyncpg
 
 
 def execute(

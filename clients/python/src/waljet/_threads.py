@@ -12,9 +12,8 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 Job = tuple[Callable[[], Any], Callable[[Any], None]]
 
 
@@ -29,7 +28,7 @@ class Threads:
         self._idle = 0
         self._collection_is_due = False
 
-    def start(self, job: Callable[[], T], then: Callable[[T], None]) -> None:
+    def start[T](self, job: Callable[[], T], then: Callable[[T], None]) -> None:
         """Runs the job, which must not raise. `then` gets its result in the event loop."""
         if self._idle:
             self._idle -= 1

@@ -11,13 +11,11 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from . import _driver
 from ._cancel import replace_cancel
 from ._errors import CAUGHT, ENDED
-
-Statement = TypeVar("Statement", bound=Coroutine[Any, Any, Any])
 
 
 class Watch:
@@ -37,7 +35,7 @@ class Watch:
 
     def holding(
         self, driver: Callable[[], Any] = lambda: None, on_interrupt: Callable[[], object] | None = None
-    ) -> "Holding":
+    ) -> Holding:
         """During this block, `interrupt` cuts the connection that `driver` returns, and calls `on_interrupt`."""
         return Holding(self, driver, on_interrupt)
 
@@ -83,7 +81,7 @@ class Watch:
             for name in names:
                 delattr(tx, name)
 
-    def note(self, tx: object, statement: Statement) -> Statement:
+    def note[Statement: Coroutine[Any, Any, Any]](self, tx: object, statement: Statement) -> Statement:
         """Notes a statement that the handler has to await, if it belongs to the transaction of the claim."""
         if tx is self._tx:
             self._statements = [earlier for earlier in self._statements if _is_open(earlier)]
@@ -149,7 +147,7 @@ def is_in_task() -> bool:
     return _current.get(None) is not None
 
 
-def current_task() -> "asyncio.Task[Any] | None":
+def current_task() -> asyncio.Task[Any] | None:
     """Unlike that of asyncio, it also works in a thread without an event loop."""
     loop = asyncio._get_running_loop()
     return asyncio.current_task(loop) if loop else None

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from ._access import Access
 from ._adapter import Adapter
@@ -25,8 +25,6 @@ from ._settings import DEFAULT_SILENCE, Settings
 from ._signals import stopping_on_signals
 from ._threads import run_in_own_loop
 from ._wrapping import with_parser, with_wrapper
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class Worker:
@@ -110,7 +108,7 @@ class Worker:
         self._stop_requested = False
         self._has_declared = False
 
-    def on(
+    def on[Function: Callable[..., Any]](
         self,
         *types: str,
         start: Literal["first"] | None = None,
@@ -200,7 +198,7 @@ class Worker:
 
         return register
 
-    def around(self, wrapper: Function) -> Function:
+    def around[Function: Callable[..., Any]](self, wrapper: Function) -> Function:
         """Makes the decorated function wrap every handler, as for logging, Sentry or a tenant's context.
 
         It takes `(event, call)` or `(event, call, tx)`, and runs inside the transaction. `call()` runs the handler and
@@ -316,7 +314,7 @@ class Worker:
         finally:
             self._session, self._stop_requested = None, False
 
-    def _log_end(self, work: "asyncio.Task[None]") -> None:
+    def _log_end(self, work: asyncio.Task[None]) -> None:
         if not work.cancelled() and (error := work.exception()):
             log(logging.ERROR, self.name, f"the worker has stopped: {describe(error)}", error)
 

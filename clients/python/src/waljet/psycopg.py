@@ -74,7 +74,7 @@ class Database(Adapter):
     def claim_async(self, sql: str) -> AbstractAsyncContextManager[AsyncConnection[Any]]:
         return self._transaction_async(sql, GUARDED_COMMIT)
 
-    def for_one_event(self, tx: AnyConnection) -> AbstractContextManager[AnyConnection]:
+    def for_one_event[C: (Connection[Any], AsyncConnection[Any])](self, tx: C) -> AbstractContextManager[C]:
         return Loan(tx) if isinstance(tx, Connection) else _loan_that_notes(tx)
 
     def execute(self, tx: Connection[Any], sql: str) -> Any:
@@ -185,7 +185,7 @@ class Database(Adapter):
             # They were opened to the same server, and have been idle for even longer.
             self._close_idle_connections()
 
-    def _put_back(self, connection: AnyConnection, idle: list[AnyConnection]) -> None:
+    def _put_back[C: AnyConnection](self, connection: C, idle: list[C]) -> None:
         if connection.pgconn.transaction_status == IDLE:
             idle.append(connection)
         else:

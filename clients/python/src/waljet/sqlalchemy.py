@@ -7,10 +7,19 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+# That module needs greenlet, which a service without async does not have.
+lazy from sqlalchemy.ext.asyncio import (
+    AsyncEngine,
+    AsyncSession,
+    async_scoped_session,
+    async_sessionmaker,
+    create_async_engine,
+)
 
 from . import _driver, _keepalives, _other_sessions, _watch
 from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, PoolUsage
@@ -20,12 +29,8 @@ from ._migration import create_schema
 from ._outbox_table import outbox_table
 from ._statement import connection_of, is_instance
 
-# That module needs greenlet, which a service without async does not have.
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
-
-    Blocking: TypeAlias = sa.Engine | sessionmaker[Any] | scoped_session[Any]
-    Asynchronous: TypeAlias = AsyncEngine | async_sessionmaker[Any] | async_scoped_session[Any]
+type Blocking = sa.Engine | sessionmaker[Any] | scoped_session[Any]
+type Asynchronous = AsyncEngine | async_sessionmaker[Any] | async_scoped_session[Any]
 
 __all__ = ["Database", "create_schema", "outbox_table"]
 
@@ -48,7 +53,7 @@ class Database(Adapter):
     runs, a `scoped_session` that was given here stands for the handler's session.
     """
 
-    def __init__(self, source: "str | sa.URL | Blocking | Asynchronous") -> None:
+    def __init__(self, source: str | sa.URL | Blocking | Asynchronous) -> None:
         self._url = _parse(source) if isinstance(source, str | sa.URL) else None
         # By whether they are asynchronous.
         self._sources: dict[bool, _Source] = {}
@@ -75,7 +80,7 @@ class Database(Adapter):
                 yield session
 
     @asynccontextmanager
-    async def transaction_async(self) -> AsyncIterator["AsyncSession"]:
+    async def transaction_async(self) -> AsyncIterator[AsyncSession]:
         source = self._sources[True]
         async with source.engine.connect() as connection:
             with _watched(connection.sync_connection):
@@ -92,14 +97,14 @@ class Database(Adapter):
             _allow_commit(session)
 
     @asynccontextmanager
-    async def claim_async(self, sql: str) -> AsyncIterator["AsyncSession"]:
+    async def claim_async(self, sql: str) -> AsyncIterator[AsyncSession]:
         async with self.transaction_async() as session:
             await session.run_sync(_claim, sql)
             yield session
             await session.run_sync(_allow_commit)
 
     @contextmanager
-    def for_one_event(self, tx: "Session | AsyncSession") -> Iterator[Any]:
+    def for_one_event(self, tx: Session | AsyncSession) -> Iterator[Any]:
         """A session for each event would call the listeners of `after_commit` before the group is committed."""
         yield tx
         tx.expunge_all()
@@ -107,13 +112,13 @@ class Database(Adapter):
     def execute(self, tx: Session, sql: str) -> Any:
         return tx.connection().exec_driver_sql(sql).scalar()
 
-    async def execute_async(self, tx: "AsyncSession", sql: str) -> Any:
+    async def execute_async(self, tx: AsyncSession, sql: str) -> Any:
         return await tx.run_sync(self.execute, sql)
 
     def flush_writes(self, tx: Session) -> None:
         _flush(tx)
 
-    async def flush_writes_async(self, tx: "AsyncSession") -> None:
+    async def flush_writes_async(self, tx: AsyncSession) -> None:
         await tx.run_sync(_flush)
 
     @contextmanager
@@ -135,7 +140,7 @@ class Database(Adapter):
             tx.expire_all()
 
     @asynccontextmanager
-    async def savepoint_in_test_async(self, tx: Any) -> AsyncIterator["AsyncSession"]:
+    async def savepoint_in_test_async(self, tx: Any) -> AsyncIterator[AsyncSession]:
         source, tx = self._sources[True], connection_of(tx)
         is_session = is_instance(tx, "sqlalchemy.ext.asyncio", "AsyncSession")
         connection = await tx.connection() if is_session else tx
@@ -208,8 +213,6 @@ class Database(Adapter):
                 f"write the handler with {other}, or begin the URL with postgresql+psycopg://"
             )
         if asynchronous:
-            from sqlalchemy.ext.asyncio import create_async_engine
-
             return create_async_engine(url, pool_size=0)
         return sa.create_engine(url, pool_size=0)
 
@@ -234,8 +237,6 @@ class Database(Adapter):
             sa.event.listen(core, "do_connect", _connect_to_primary)
             sa.event.listen(core, "connect", _keep_alive)
         if sessions is None and asynchronous:
-            from sqlalchemy.ext.asyncio import async_sessionmaker
-
             sessions = async_sessionmaker(engine)
         self._sources[asynchronous] = _Source(engine, core, sessions or sessionmaker(engine), scoped)
 
@@ -249,7 +250,7 @@ class _Source:
     sessions: Any
     scoped: Any
 
-    def with_own_pool(self) -> "_Source":
+    def with_own_pool(self) -> _Source:
         core = sa.Engine(self.core.pool.recreate(), self.core.dialect, self.core.url)
         core.update_execution_options(**self.core.get_execution_options())
         _listen_to(core)

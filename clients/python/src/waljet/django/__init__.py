@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from asgiref.sync import sync_to_async
@@ -25,7 +25,6 @@ from ._asynchronous import marking_tasks, run_in_loop
 
 __all__ = ["Database"]
 
-T = TypeVar("T")
 
 _resizing = threading.Lock()
 
@@ -54,7 +53,7 @@ class Database(Adapter):
 
         return run
 
-    async def in_thread_of_handler(self, function: Callable[[], T]) -> T:
+    async def in_thread_of_handler[T](self, function: Callable[[], T]) -> T:
         return await sync_to_async(function)()
 
     @contextmanager
