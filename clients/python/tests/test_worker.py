@@ -7,6 +7,7 @@ import logging
 import threading
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 import sqlalchemy as sa
@@ -453,6 +454,23 @@ def test_mistakes_are_refused_before_any_event_is_tried() -> None:
     wrong_url.on("a.b")(lambda event, tx: None)
     with pytest.raises(waljet.WorkerError, match="options for NATS"):
         wrong_url.run()
+
+
+def test_an_annotation_may_name_what_only_a_type_checker_imports() -> None:
+    if TYPE_CHECKING:
+        from collections.abc import Callable
+
+        from psycopg import Connection
+
+    worker = waljet.Worker("w", Notes())
+
+    @worker.on("a.b")
+    def handle(event: waljet.Event, tx: Connection) -> None:
+        pass
+
+    @worker.around
+    def wrap(event: waljet.Event, call: Callable[[], None]) -> None:
+        call()
 
 
 def test_any_text_passes_through_a_literal(url: str) -> None:

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -50,7 +51,8 @@ def is_asynchronous(function: Callable[..., Any]) -> bool:
 def takes(function: Callable[..., Any], count: int) -> bool:
     """Returns whether the function can be called with so many arguments."""
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*range(count))
+        # An annotation may name a type that is imported only for type checkers, or defined later.
+        inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF).bind(*range(count))
     except TypeError:
         return False
     return True
