@@ -10,7 +10,8 @@ from rig.programs import Program
 from rig.serve import installed
 from rig.service import ROLE, Service
 
-SECRET = "hunter2"
+# No other test may store this text, since the tests of one process share their database.
+SECRET = "private-value-of-a-row"
 LATER = "2999-01-01T00:00:00Z"
 
 
