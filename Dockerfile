@@ -5,7 +5,7 @@
 #
 # docs/relay/production.md has more.
 
-FROM docker.io/library/golang:1.26-bookworm AS nats-server
+FROM docker.io/library/golang:1.27-bookworm AS nats-server
 WORKDIR /waljet
 COPY clients/go/run clients/go/go.mod clients/go/
 COPY deploy/nats-server deploy/

@@ -26,7 +26,7 @@ GOOSE = (
     "github.com/pressly/goose/v3/cmd/goose@v3.30.2"
 )
 MIGRATE = "go run -tags postgres github.com/golang-migrate/migrate/v4/cmd/migrate@v4.20.1"
-SQLC = "go run github.com/sqlc-dev/sqlc/cmd/sqlc@v1.31.1"
+SQLC = "go run github.com/sqlc-dev/sqlc/cmd/sqlc@v1.32.0"
 
 SQLC_SETTINGS = """
 version: "2"

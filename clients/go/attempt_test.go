@@ -38,8 +38,8 @@ func TestNoHandlerRunsForATaskThatWasReturnedAtTheDeadlineOfItsClaim(t *testing.
 			var hasRun bool
 			var answer protocol.Answer
 			h := &handler[any]{
-				handlerSettings: handlerSettings{timeout: time.Minute},
-				withTx:          func(context.Context, []Envelope, any) error { hasRun = true; return nil },
+				timeout: time.Minute,
+				withTx:  func(context.Context, []Envelope, any) error { hasRun = true; return nil },
 			}
 			c := &consumer[any]{
 				database: slowClaims{delay: delay}, routes: []route[any]{{handler: h}}, log: log, health: &health{log: log},
@@ -78,7 +78,7 @@ func TestARevokedTaskIsAnsweredWhenItsHandlerEnds(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			log, start := slog.New(slog.DiscardHandler), time.Now()
-			h := &handler[any]{handlerSettings: handlerSettings{timeout: test.timeout}}
+			h := &handler[any]{timeout: test.timeout}
 			h.withoutTx = func(ctx context.Context, _ []Envelope, db *Access[any]) error {
 				err := test.handle(db)
 				if (ctx.Err() != nil) != test.isCanceled || (!test.isCut && err == errIsRevoked) {
@@ -112,7 +112,7 @@ func TestALateCallKeepsItsEventAndIsDoneUnlessItCouldNoticeItsTimeout(t *testing
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			log, start := slog.New(slog.DiscardHandler), time.Now()
-			h := &handler[any]{handlerSettings: handlerSettings{timeout: time.Second}}
+			h := &handler[any]{timeout: time.Second}
 			h.withoutTx = func(ctx context.Context, _ []Envelope, db *Access[any]) error {
 				time.Sleep(test.work)
 				return test.then(ctx, db)

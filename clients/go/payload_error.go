@@ -30,10 +30,9 @@ func (e *PayloadError) Unwrap() error { return e.Err }
 func misfit[T any](payload []byte, err error) *PayloadError {
 	// The methods of types such as time.Time quote parts of the value, so their words cannot be shown.
 	problem := fmt.Sprintf("a value is refused with an error of type %T", err)
-	var wrongType *json.UnmarshalTypeError
 	if !json.Valid(payload) {
 		problem = "it is not JSON"
-	} else if errors.As(err, &wrongType) {
+	} else if wrongType, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		// For a number, Value goes on with its digits.
 		kind, _, _ := strings.Cut(wrongType.Value, " ")
 		problem = fmt.Sprintf("%s has a JSON %s, which is no value of type %v", cmp.Or(wrongType.Field, "it"), kind, wrongType.Type)

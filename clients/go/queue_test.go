@@ -9,7 +9,7 @@ import (
 func TestOnlyARevocationOrAShutdownClosesStopping(t *testing.T) {
 	q := queue{running: map[string]queued{}}
 	start := func(id string) Envelope {
-		q.waiting = append(q.waiting, queued{Task: protocol.Task{ID: id}})
+		q.waiting = append(q.waiting, queued{ID: id})
 		task, _ := q.next(3)
 		return Envelope{Stopping: task.stopping}
 	}

@@ -54,11 +54,9 @@ func TestTheOptionsReachTheDatabaseAndTheDispatcher(t *testing.T) {
 		return protocol.Offer{Types: []string{pattern}, Name: "a.x, b.*", TimeoutMS: 1000, Batch: 1, Rate: "20/m", Per: "tenant"}
 	}
 	wantEqual(t, request, protocol.Request{
-		Identity: protocol.Identity{
-			Worker: request.Worker, MaxSilenceMS: 60_000, Fair: true, RetryForMS: 3_600_000, Attempts: 5,
-			Handlers: []protocol.Offer{offer("a.x"), offer("b.*")},
-		},
-		State: protocol.State{Concurrency: 8, Working: []string{}, Answers: []protocol.Answer{}},
+		Worker: request.Worker, MaxSilenceMS: 60_000, Fair: true, RetryForMS: 3_600_000, Attempts: 5,
+		Handlers:    []protocol.Offer{offer("a.x"), offer("b.*")},
+		Concurrency: 8, Working: []string{}, Answers: []protocol.Answer{},
 	})
 	wantEqual(t, s.database.declaration(), []any{"billing", `["a.x","b.*"]`, "new", "5", "SHIPPING", "[]"})
 	wantError(t, s.worker.Run(t.Context()), "runs already")

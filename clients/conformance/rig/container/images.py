@@ -46,7 +46,7 @@ esac
 PYTHON = 'mkdir -p "$2"'
 GO = """
 case $1 in
-env) echo go1.26.0 ;;
+env) echo go1.27.0 ;;
 install) cp /prebuilt/nats-server "$GOBIN" ;;
 version) grep ^checksum= /waljet/deploy/nats-server ;;
 list) echo /prebuilt ;;
