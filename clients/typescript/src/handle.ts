@@ -47,6 +47,6 @@ function tasks(handlers: Handler[], events: readonly Event[]): [Handler, Event[]
 }
 
 function matches(pattern: string, type: string): boolean {
-  const parts = pattern.split("*").map((part) => part.replace(/\W/g, "\\$&"));
+  const parts = pattern.split("*").map(RegExp.escape);
   return new RegExp(`^${parts.join(".*")}$`, "s").test(type);
 }

@@ -304,11 +304,10 @@ export class Session {
     this.#request();
     await Promise.all(this.#running.values());
     // Tasks may still be on their way to us. They come before the reply to this request.
-    const lastReply = new Promise<void>((resolve) => {
-      this.#onEmptyReply = resolve;
-    });
+    const lastReply = Promise.withResolvers<void>();
+    this.#onEmptyReply = lastReply.resolve;
     this.#request();
-    await atMost(STOP_LIMIT, lastReply);
+    await atMost(STOP_LIMIT, lastReply.promise);
     if (this.#answers.length > 0) this.#request();
     await atMost(STOP_LIMIT, this.#options.nats.flush());
   }

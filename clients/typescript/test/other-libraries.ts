@@ -225,7 +225,7 @@ test("the programs of docs/workers/frameworks/node.md for these libraries each w
       await ${end};`;
     writeFileSync(join(folder, `${name}.ts`), block(NODE_PAGE, `"waljet/${name}"`) + test);
   }
-  const compilerOptions = { strict: true, module: "nodenext", target: "es2023", types: ["node"], skipLibCheck: true };
+  const compilerOptions = { strict: true, module: "nodenext", target: "es2026", types: ["node"], skipLibCheck: true };
   writeFileSync(join(folder, "tsconfig.json"), JSON.stringify({ compilerOptions }));
   await tool("tsc", [], folder);
   for (const name of Object.keys(ends)) {

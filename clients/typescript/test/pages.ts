@@ -32,7 +32,7 @@ function blocks(page: string): string[] {
 
 /** Checks the types of a program, and returns the path of its JavaScript. */
 async function compile(folder: string, code: string, options = { skipLibCheck: true }): Promise<string> {
-  const compilerOptions = { strict: true, module: "nodenext", target: "es2023", types: ["node"], ...options };
+  const compilerOptions = { strict: true, module: "nodenext", target: "es2026", types: ["node"], ...options };
   mkdirSync(folder, { recursive: true });
   writeFileSync(join(folder, "tsconfig.json"), JSON.stringify({ compilerOptions, files: ["program.ts"] }));
   writeFileSync(join(folder, "program.ts"), code);

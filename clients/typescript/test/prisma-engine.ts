@@ -1,26 +1,9 @@
 /** Prisma's migration engine in its WebAssembly build. The native one, which its commands use, is not in npm. */
 
-import { readFileSync } from "node:fs";
 import { PrismaPg } from "@prisma/adapter-pg";
 import { bindMigrationAwareSqlAdapterFactory, ColumnTypeEnum } from "@prisma/driver-adapter-utils";
-import type { SchemaEngine } from "@prisma/schema-engine-wasm";
+import { SchemaEngine } from "@prisma/schema-engine-wasm";
 import pg from "pg";
-
-// Node has it, but its types are only in the library for browsers.
-declare const WebAssembly: {
-  instantiate(code: Buffer, imports: object): Promise<{ instance: { exports: { __wbindgen_start(): void } } }>;
-};
-
-/** The package's own entry point imports a .wasm file, which Node 20 cannot do. */
-async function loadEngine(): Promise<typeof SchemaEngine> {
-  const bindingsUrl = import.meta.resolve("@prisma/schema-engine-wasm/schema_engine_bg");
-  const bindings = await import(bindingsUrl);
-  const code = readFileSync(new URL("schema_engine_bg.wasm", bindingsUrl));
-  const { instance } = await WebAssembly.instantiate(code, { "./schema_engine_bg.js": bindings });
-  bindings.__wbg_set_wasm(instance.exports);
-  instance.exports.__wbindgen_start();
-  return bindings.SchemaEngine;
-}
 
 /** The engine reads three columns of type "char" from the catalog, which Prisma's adapter does not know. */
 class CatalogAdapter extends PrismaPg {
@@ -39,16 +22,13 @@ class CatalogAdapter extends PrismaPg {
   }
 }
 
-let engine: Promise<typeof SchemaEngine> | undefined;
-
 /** Returns the migration that would make the database match these models. */
 export async function migrationTo(url: string, models: string): Promise<string> {
   const [path, content] = ["schema.prisma", `datasource db {\n  provider = "postgresql"\n}\n${models}`];
   const pool = new pg.Pool({ connectionString: url });
   try {
     const adapter = bindMigrationAwareSqlAdapterFactory(new CatalogAdapter(pool));
-    engine ??= loadEngine();
-    const session = await (await engine).new({ datamodels: [[path, content]] }, () => {}, adapter);
+    const session = await SchemaEngine.new({ datamodels: [[path, content]] }, () => {}, adapter);
     const { stdout } = await session.diff({
       from: { tag: "schemaDatasource", files: [{ path, content }], configDir: "." },
       to: { tag: "schemaDatamodel", files: [{ path, content }] },

@@ -64,13 +64,14 @@ function project(folder: string, files: Record<string, string | object>) {
 /** Returns a folder that sees the packages of `projects`. */
 const besideTools = (name: string) => join(PROJECTS, "build", name);
 
-/** Whether the installed version has no CommonJS, as with Kysely 0.29 and NestJS 12. */
+/** Whether the installed version has no CommonJS, as with Kysely 0.29. */
 function isModule(name: string): boolean {
   const { type, main = "" } = JSON.parse(readFileSync(join(PROJECTS, "node_modules", name, "package.json"), "utf8"));
   return type === "module" && !main.includes("cjs");
 }
 
 const INSTALL = "npm install --prefer-offline --no-audit --no-fund --ignore-scripts";
+const CHECK_TYPES = "tsc --ignoreConfig --noEmit --strict --skipLibCheck --types node";
 
 /** Returns a command line in which `waljet dev` finds its programs and a database, and no variable of these tests. */
 async function asUserOfDev(url: string, command: string): Promise<string> {
@@ -136,8 +137,9 @@ test("each way to resolve modules finds types that fit those of the database lib
     // With node16, CommonJS cannot import a package that is only an ES module.
     const left = module === "node16" && isModule("kysely") ? { "kysely.ts": "" } : undefined;
     const shell = project(besideTools("types"), { ...files, ...left, "package.json": { type } });
-    const settings = "--noEmit --strict --skipLibCheck --esModuleInterop --target es2022 --types node";
-    await shell(`tsc ${settings} --module ${module} --moduleResolution ${resolution} *.ts`);
+    // TypeScript 6 has deprecated the resolution "node", which existing projects still have.
+    const settings = "--ignoreDeprecations 6.0 --target es2022";
+    await shell(`${CHECK_TYPES} ${settings} --module ${module} --moduleResolution ${resolution} *.ts`);
   }
 });
 
@@ -151,7 +153,7 @@ test("the integration test of the page on testing passes under Vitest, also when
   const files = filesOf(page);
   await sql(url, block(page, "CREATE TABLE invoice"));
   const shell = project(besideTools("vitest"), { ...files, "again.test.ts": files["billing.test.ts"] ?? "" });
-  await shell("tsc --noEmit --strict --skipLibCheck --target es2023 --module esnext --moduleResolution bundler *.ts");
+  await shell(`${CHECK_TYPES} --module esnext --moduleResolution bundler *.ts`);
   assert.match(await shell(await asUserOfDev(url, block(page, "vitest run"))), /Tests +2 passed/);
 });
 
@@ -194,7 +196,7 @@ test("esbuild and webpack bundle a worker in a project that has no optional pack
 /** Builds the application of docs/workers/frameworks/nestjs.md, and returns the shell of its project. */
 async function buildNest(folder: string, flags = "") {
   const compilerOptions = {
-    ...{ module: "commonjs", moduleResolution: "node", target: "es2022", outDir: "dist", types: ["node"] },
+    ...{ module: "nodenext", target: "es2025", rootDir: "src", outDir: "dist", types: ["node"] },
     ...{ strict: true, skipLibCheck: true, experimentalDecorators: true, emitDecoratorMetadata: true },
   };
   const shell = project(folder, { ...filesOf(NEST_PAGE), "tsconfig.json": { compilerOptions } });
@@ -206,7 +208,7 @@ async function buildNest(folder: string, flags = "") {
 test("the unit tests of docs/workers/frameworks/nestjs.md pass under Jest", async () => {
   const shell = await buildNest(besideTools("nest"));
   const url = await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS);
-  const NODE_OPTIONS = isModule("@nestjs/core") ? "--experimental-vm-modules" : "";
+  const NODE_OPTIONS = "--experimental-vm-modules";
   assert.match(await shell("jest --no-watchman --roots=dist", { DATABASE_URL: url, NODE_OPTIONS }), /2 passed/);
 });
 

@@ -3,7 +3,6 @@
 import { beforeEach } from "node:test";
 import { lastOutputs } from "./servers.js";
 
-// The option --test-timeout of Node 20 limits a whole file, and all our tests are in one.
 export function endHangingTests(minutes: number): void {
   let timer: NodeJS.Timeout | undefined;
   beforeEach((test) => {
