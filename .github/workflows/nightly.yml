@@ -41,9 +41,22 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
           apt-get install --yes --no-install-recommends \
-            chromium default-jdk-headless iproute2 locales maven postgresql valgrind
+            chromium iproute2 locales maven postgresql python3-pip python3-venv valgrind
         env:
           DEBIAN_FRONTEND: noninteractive
+      - uses: actions/setup-java@v6
+        with:
+          distribution: temurin
+          java-version: 25
+      - name: Replace Debian's Maven with the current release
+        run: |
+          cd "$RUNNER_TEMP"
+          mvn --batch-mode --quiet -Dartifact="org.apache.maven:apache-maven:$MAVEN:tar.gz:bin" -DoutputDirectory="$PWD" \
+            org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy
+          tar -xzf "apache-maven-$MAVEN-bin.tar.gz"
+          echo "$PWD/apache-maven-$MAVEN/bin" >>"$GITHUB_PATH"
+        env:
+          MAVEN: 3.10.3
       - run: ./test --long ${{ matrix.form }}
       - if: failure()
         uses: actions/upload-artifact@v7

@@ -5,11 +5,15 @@
   <artifactId>consumers</artifactId>
   <version>1</version>
 
+  <properties>
+    <maven.compiler.release>25</maven.compiler.release>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>io.nats</groupId>
       <artifactId>jnats</artifactId>
-      <version>2.23.0</version>
+      <version>2.27.0</version>
     </dependency>
     <dependency>
       <groupId>org.postgresql</groupId>

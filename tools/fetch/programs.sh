@@ -59,10 +59,10 @@ get_debezium_server() {
 }
 
 get_java() {
-    obtain find_java "conda openjdk-21" || die "there is no Java 21 or later: install it, install micromamba, or set WALJET_JAVA"
+    obtain find_java "conda openjdk-25" || die "there is no Java 25 or later: install it, install micromamba, or set WALJET_JAVA"
 }
 find_java() { { printenv WALJET_JAVA; candidates java; printf '%s\n' /usr/lib/jvm/*/bin/java; } | first_that is_recent_java; }
-is_recent_java() { version "$1" | grep -E '^(2[1-9]|[3-9][0-9])'; }
+is_recent_java() { version "$1" | grep -E '^(2[5-9]|[3-9][0-9])'; }
 
 # get_package PACKAGE: prints the folder with its programs.
 get_package() {

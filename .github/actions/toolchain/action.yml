@@ -16,8 +16,8 @@ runs:
         python-version: "3.15"
     - uses: actions/setup-go@v7
       with:
-        go-version: 1.26.8
+        go-version: 1.27.5
         cache: false
     - uses: actions/setup-node@v7
       with:
-        node-version: 22
+        node-version: 26
