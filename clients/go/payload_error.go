@@ -35,11 +35,43 @@ func misfit[T any](payload []byte, err error) *PayloadError {
 	} else if wrongType, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		// For a number, Value goes on with its digits.
 		kind, _, _ := strings.Cut(wrongType.Value, " ")
-		problem = fmt.Sprintf("%s has a JSON %s, which is no value of type %v", cmp.Or(wrongType.Field, "it"), kind, wrongType.Type)
+		place := cmp.Or(withoutKeys(wrongType.Field, reflect.TypeFor[T]()), "it")
+		problem = fmt.Sprintf("%s has a JSON %s, which is no value of type %v", place, kind, wrongType.Type)
 	} else if name := refusedField[T](payload); name != "" {
 		problem = fmt.Sprintf("in %s, %s", name, problem)
 	}
 	return &PayloadError{err, fmt.Sprintf("the payload does not fit %v: %s", reflect.TypeFor[T](), problem)}
+}
+
+// withoutKeys keeps the fields of structs in a path of encoding/json. It stops at a map, whose keys are data.
+func withoutKeys(path string, kind reflect.Type) string {
+	var names []string
+	for part := range strings.SplitSeq(path, ".") {
+		for kind.Kind() == reflect.Pointer {
+			kind = kind.Elem()
+		}
+		if kind.Kind() == reflect.Slice || kind.Kind() == reflect.Array {
+			kind = kind.Elem()
+			continue
+		}
+		if kind.Kind() != reflect.Struct {
+			break
+		}
+		fields := reflect.VisibleFields(kind)
+		n := slices.IndexFunc(fields, func(field reflect.StructField) bool {
+			return field.IsExported() && strings.EqualFold(nameInJSON(field), part)
+		})
+		if n < 0 {
+			break
+		}
+		names, kind = append(names, nameInJSON(fields[n])), fields[n].Type
+	}
+	return strings.Join(names, ".")
+}
+
+func nameInJSON(field reflect.StructField) string {
+	name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+	return cmp.Or(name, field.Name)
 }
 
 // refusedField tries each member of the payload alone. It names none for a map, whose keys are data.

@@ -202,6 +202,8 @@ type account struct {
 	Address netip.Addr
 	Limit   int `json:",string"`
 	Cards   map[string]int
+	Owners  []*account `json:"owned_by"`
+	Notes   any
 	Secret  string
 	Balance float64
 }
@@ -217,6 +219,9 @@ func TestTheReasonForARefusedPayloadHasNoValueOfIt(t *testing.T) {
 		`{"Address": "x4711"}`:                    "in Address",
 		`{"Limit": "x4711"}`:                      "Limit",
 		`{"Cards": {"4711": "x4711"}}`:            "Cards",
+		`{"owned_by": [{"level": 4711}]}`:         "owned_by.Level has a JSON number",
+		`{"owned_by": [{"Cards": {"4711": ""}}]}`: "owned_by.Cards has a JSON string",
+		`{"Notes": {"4711": 1e4711}}`:             "Notes has a JSON number",
 		`{"Secret": "x\"4711\n"}`:                 `the secret *** ("***")`,
 		`{"Balance": 47110000000000000000000.50}`: "the balance ***",
 		`{"Secret": "a", "Balance": 4711}`:        "the secret *** (\"***\") and the balance *** are bad",
