@@ -20,5 +20,11 @@
       <artifactId>postgresql</artifactId>
       <version>42.7.15</version>
     </dependency>
+    <!-- jnats needs this library, but names 2.73.13, which Maven cannot find. -->
+    <dependency>
+      <groupId>org.bouncycastle</groupId>
+      <artifactId>bcprov-lts8on</artifactId>
+      <version>2.73.14</version>
+    </dependency>
   </dependencies>
 </project>
