@@ -45,7 +45,7 @@ func (n nested) MarshalJSON() ([]byte, error) {
 }
 
 func TestALongStackTraceKeepsTheFramesOfTheService(t *testing.T) {
-	whole := stackOf(recovering(func() error { _, err := json.Marshal(nested{3}); return err }))
+	whole := stackOf(recovering(func() error { _, err := json.Marshal(nested{4}); return err }))
 	stack, own := fitted(whole), "answer_test.go"
 	if len(whole) < 2*longestStack || len(stack) > longestStack || strings.Count(stack, own) != strings.Count(whole, own) {
 		t.Errorf("%d bytes have become:\n%s", len(whole), stack)
