@@ -41,7 +41,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
           apt-get install --yes --no-install-recommends \
-            chromium iproute2 locales maven postgresql python3-pip python3-venv valgrind
+            chromium iproute2 locales maven postgresql valgrind
         env:
           DEBIAN_FRONTEND: noninteractive
       - uses: actions/setup-java@v6
