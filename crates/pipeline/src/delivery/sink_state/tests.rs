@@ -269,17 +269,23 @@ async fn a_refused_event_is_tried_again_later_unless_a_replay_omits_it() {
 
 #[test]
 fn without_dead_letters_a_blocked_lane_advises_them_unless_the_broker_names_a_limit() {
-    let advises_them = |order, fault| {
+    let advises_them = |order, item, rejection: Option<Fault>| {
         let mut state = queue_of(&[]);
         state.dead_letters.options.order = order;
-        state.receive([refused_row(10, fault)]);
+        state.receive([item]);
+        if let Some(fault) = rejection {
+            state.reject_entry(0, fault);
+        }
         state.report_blocked(0);
         let hint = state.window.get(0).unwrap().refusal.as_ref().unwrap().fault.printed_hint();
         hint.is_some_and(|hint| hint.to_string().contains("dead_letter.order"))
     };
-    assert!(advises_them(DeadLetterOrder::Halt, too_large()) && advises_them(DeadLetterOrder::Halt, acks::same_id()));
-    assert!(!advises_them(DeadLetterOrder::Halt, too_large().hint("raise the limit")));
-    assert!(!advises_them(DeadLetterOrder::Park, too_large()));
+    let with_hint = || too_large().hint("raise the limit");
+    assert!(advises_them(DeadLetterOrder::Halt, event(10), Some(too_large())));
+    assert!(advises_them(DeadLetterOrder::Halt, event(10), Some(acks::same_id())));
+    assert!(advises_them(DeadLetterOrder::Halt, refused_row(10, with_hint()), None));
+    assert!(!advises_them(DeadLetterOrder::Halt, event(10), Some(with_hint())));
+    assert!(!advises_them(DeadLetterOrder::Park, event(10), Some(too_large())));
 }
 
 #[tokio::test(start_paused = true)]
