@@ -75,7 +75,8 @@ impl RelayState {
     pub(crate) async fn read(control: &ControlConnection) -> Result<Vec<Self>, Fault> {
         let [checkpoint, records] = ["checkpoint", coverage::TABLE].map(|name| TableName::new("waljet", name).oid());
         let sql = format!(
-            "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = {checkpoint} AND attname = 'tables') AS may_poll \
+            "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = {checkpoint} AND attname = 'tables') AS may_poll, \
+               pg_relation_size({records}) > 0 AS has_records \
              WHERE {checkpoint} IS NOT NULL AND {records} IS NOT NULL"
         );
         let Some(schema) = control.rows(CONTEXT, &sql).await?.pop() else { return Ok(Vec::new()) };
@@ -87,10 +88,17 @@ impl RelayState {
                  JOIN pg_namespace n ON n.oid = relnamespace WHERE t.oid = ANY ({oids}))"
             )
         };
+        // Only relays with several tables have records, so other installations need no privilege on them.
+        let mut tables = vec!["checkpoint"];
+        let records = if flag(&schema, "has_records") {
+            tables.push(coverage::TABLE);
+            format!("waljet.{}", coverage::TABLE)
+        } else {
+            "(SELECT '' AS slot, NULL::text AS outbox_name, 0::oid AS outbox, '' AS state WHERE false)".to_owned()
+        };
         let added = format!(
-            "ARRAY(SELECT outbox FROM waljet.{} WHERE slot = c.slot AND state NOT IN ('covered', 'former', 'pattern') \
-             EXCEPT SELECT unnest(oids))",
-            coverage::TABLE
+            "ARRAY(SELECT outbox FROM {records} r WHERE r.slot = c.slot AND state NOT IN ('covered', 'former', 'pattern') \
+             EXCEPT SELECT unnest(oids))"
         );
         // A fingerprint has a word for each table, which begins with the table's OID and a colon. A row whose name has
         // a slash is no relay: it holds a counter for dead letters, or is from the original of a copy.
@@ -99,17 +107,16 @@ impl RelayState {
                 (publication = '{POLLED}') IS TRUE AS polls, slot_name IS NOT NULL AS has_slot,
                 active IS TRUE OR {is_leased} AS is_running, extract(epoch FROM now() - updated_at) AS age_seconds,
                 gap IS NOT NULL AS has_gap, snapshot, snapshot_after, {} AS covered, {} AS added,
-                ARRAY(SELECT to_json(parse_ident(outbox_name)) FROM waljet.{} WHERE slot = c.slot AND state = 'pattern')
+                ARRAY(SELECT to_json(parse_ident(outbox_name)) FROM {records} r WHERE r.slot = c.slot AND state = 'pattern')
                     AS patterns
             FROM waljet.checkpoint c LEFT JOIN pg_replication_slots ON slot_name = slot AND database = current_database(),
                 LATERAL (SELECT CASE WHEN publication = '{POLLED}' THEN {polled}::oid[] ELSE ARRAY(
                     SELECT word[1]::oid FROM regexp_matches(publication, '(?:^| )([0-9]+):', 'g') word) END AS oids) listed
             WHERE slot NOT LIKE '%/%' AND slot <> '{DEV_CHECKPOINT}') found",
             names("oids"),
-            names(&added),
-            coverage::TABLE
+            names(&added)
         );
-        let json = control.value_as_owner(CONTEXT, &["checkpoint", coverage::TABLE], &sql).await?;
+        let json = control.value_as_owner(CONTEXT, &tables, &sql).await?;
         serde_json::from_str(json.as_deref().unwrap_or("[]")).map_err(protocol)
     }
 
