@@ -298,6 +298,7 @@ fn downgrade_to_warnings(checks: &mut [Check]) -> Vec<Check> {
     let mut strict = Vec::new();
     for check in checks {
         if let Finding::Fault(fault) = &check.finding
+            && check.name != waljet_postgres::COMMON_IDS
             && ([SAME_ID, SCHEMA_OLDER].contains(&fault.code) || check.name == CLEAN_UP && fault.code == PRIVILEGE)
         {
             let hint = fault.advice.clone().unwrap_or_default();

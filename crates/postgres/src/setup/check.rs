@@ -23,7 +23,7 @@ use crate::setup::{install, polling};
 pub(crate) mod access;
 pub(crate) mod before_init;
 mod durability;
-mod ids;
+pub(crate) mod ids;
 pub(crate) mod pooler;
 mod publication;
 mod published_operations;

@@ -48,6 +48,9 @@ pub(super) async fn check(
     Ok(ids.check_unique(table, column))
 }
 
+/// The name of the check that compares the ids of different tables.
+pub const COMMON_IDS: &str = "common ids";
+
 /// How many tables are compared with each other, and how many of the highest ids of each.
 const COMPARED_TABLES: usize = 10;
 const COMPARED_IDS: u32 = 1000;
@@ -74,7 +77,7 @@ pub(super) async fn check_distinct(
                     let what = format!("tables {one} and {other} have rows with the same id, and neither has a prefix");
                     let hint =
                         "remove id_prefix = \"\" from the later table's section: its ids then begin with its name";
-                    return Ok(Some(Check::fault("id", Fault::new(SAME_ID, what).hint(hint))));
+                    return Ok(Some(Check::fault(COMMON_IDS, Fault::new(SAME_ID, what).hint(hint))));
                 }
                 // Another check reports a table that cannot be read.
                 Err(fault) if fault.code != PRIVILEGE => return Err(fault),
