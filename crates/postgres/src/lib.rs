@@ -63,6 +63,7 @@ pub use outbox::search::{EventRow, RowNames, RowSearch, SearchedTable};
 pub use outbox::time_zone;
 pub use setup::check::access::check_access;
 pub use setup::check::before_init::{Grantee, check_init};
+pub use setup::check::ids::COMMON_IDS;
 pub use setup::check::table::missing_columns;
 pub use setup::check::unpublished::unpublished_columns;
 pub use setup::check::{check, check_with};

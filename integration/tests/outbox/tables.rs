@@ -287,6 +287,23 @@ async fn a_table_in_the_place_of_another_does_not_inherit_its_snapshot() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_only_table_does_not_inherit_the_snapshot_of_the_one_before() -> Result<()> {
+    let mut rig = with_tenants("wal", &[]).await?;
+    create(&rig, "a").await?;
+    publish(&rig, "a").await?;
+    write(&rig, "a", &[1]).await?;
+    write(&rig, "public", &[1]).await?;
+    until_passed(&rig, "a").await?;
+    rig.relay()?.terminate(LIMIT)?;
+    rig.set("outbox.table", "a.outbox")?;
+    fails(&rig, &["run"], 4, "existing-rows").await?.hints(&["table = \"public.outbox\""]);
+    configure(&mut rig, &["public"])?;
+    succeeds(&rig, &["init", "--backfill"]).await?;
+    rig.start_relay()?;
+    has(&rig, &[("public", &[1]), ("a", &[1])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_returns_to_the_configuration_repeats_no_event() -> Result<()> {
     let mut rig = with_tenants("wal", &["a", "b"]).await?;
     write(&rig, "a", &[1]).await?;

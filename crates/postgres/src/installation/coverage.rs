@@ -24,6 +24,7 @@
 
 mod identities;
 mod records;
+mod switch;
 
 use std::collections::{HashMap, HashSet};
 
@@ -35,6 +36,7 @@ use waljet_pipeline::error::{EXISTING_ROWS, OUTBOX_RENAMED};
 pub use self::identities::identities;
 pub(crate) use self::records::TABLE;
 use self::records::{CONTEXT, COVERED, FORMER, PATTERN, PENDING, Record, Stored, WAITING, as_owner, mark_sql, upsert};
+pub use self::switch::reject_switch;
 use super::earlier_rows::Recording;
 use super::existing_rows::IS_READABLE;
 use super::patterns::{self, Candidate};

@@ -23,6 +23,7 @@ use waljet_pipeline::restore::catch_up::{
 };
 use waljet_pipeline::{IdDigest, OutboxTable, ReplaySelection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::installation::coverage::reject_switch;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};
 use waljet_postgres::installation::{Installation, copied_at};
 use waljet_postgres::slot::{self, LONG_CREATE_TIMEOUT};
@@ -35,7 +36,7 @@ use waljet_postgres::{
 };
 
 use super::owner::RecoveryLock;
-use crate::{RelayOptions, coverage, journal};
+use crate::{CheckpointStore, RelayOptions, coverage, journal};
 
 /// How a catch-up creates its slot.
 #[derive(Clone, Copy, Debug)]
@@ -113,6 +114,16 @@ impl RecoveryServers<()> {
         let mut config = config.with_existing_columns().await?;
         config.source.changes.pending = changes.pending;
         let tables = Vec::from_iter(config.tables());
+        // A polling relay notices this when it takes its lease.
+        let uses_snapshot = compare == Compare::Unconfirmed && config.checkpoint.store == CheckpointStore::Postgres;
+        if let [(table, name)] = tables[..]
+            && let Some(xid) = &table.columns.xid
+            && uses_snapshot
+            && !config.polls()
+            && !coverage::applies(&config)
+        {
+            reject_switch(&config.source, name, xid).await?;
+        }
         let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
         let unsent = Box::pin(Installation::inspect(&config.source)).await?.unsent_rows().await?;
         let unsent = unsent.and_then(|unsent| unsent.condition);
