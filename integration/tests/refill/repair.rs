@@ -299,8 +299,8 @@ async fn a_forgotten_flag_is_named_and_nothing_is_created() -> Result<()> {
     let mut rig = with_ten_events(false, &[]).await?;
     until_true(&rig, "SELECT publication IS NOT NULL FROM waljet.checkpoint").await?;
     stop(&mut rig).await?;
-    for (flag, code) in [("--slot", "slot-missing"), ("--publication", "publication-missing")] {
-        fails(&rig, &["repair", "--yes", flag, "other"], 1, code).await?.hints(&[&format!("{flag} waljet")]);
+    for (flag, exit, code) in [("--slot", 3, "second-relay"), ("--publication", 1, "publication-missing")] {
+        fails(&rig, &["repair", "--yes", flag, "other"], exit, code).await?.hints(&[&format!("{flag} waljet")]);
     }
     until_true(&rig, "SELECT count(*) = 1 FROM pg_replication_slots, pg_publication").await
 }
