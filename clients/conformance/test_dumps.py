@@ -80,10 +80,10 @@ def test_a_dump_from_before_the_first_connection_of_the_relay_loses_no_row() -> 
             superuser.execute(WITHOUT_LEASES)
             first = shop.serve([])
             first.wait_until("to create its tables", lambda: shop.count("pg_tables WHERE tablename = 'installation'"))
-            shop.wait_for_rows("waljet.installation", 1)
+            shop.wait_for_rows("waljet.checkpoint WHERE gap IS NULL", 1)
             first.kill()
             superuser.execute("DROP FUNCTION add_trigger, skip_row CASCADE")
-        assert shop.count("waljet.journal") == 0
+        assert shop.count("waljet.store_lease") == shop.count("waljet.journal_page") == 0
         shop.place(10)
         move(shop, allows_slot=True)
         shop.waljet("serve", "--is-original")

@@ -354,6 +354,7 @@ def test_rows_from_before_the_migration_stay(shop: Installation) -> None:
     shop.sql(shop.waljet("schema"))
     shop.sql("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('user', '1', 'unpublished')")
     shop.sql("UPDATE outbox SET created_at = now() - interval '1 day'")
+    shop.waljet("init", "--skip-existing")
     shop.lead(WALJET_RETENTION__KEEP="0s", WALJET_RETENTION__INTERVAL="200ms")
     shop.place(10)
     shop.check_effects()

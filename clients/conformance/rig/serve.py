@@ -221,15 +221,8 @@ class Installation:
         )
 
     def wait_for_rows(self, rows: str, count: int) -> None:
-        """Fails if the rows stop coming, and not if a busy machine needs long for many of them."""
         with self._counting(rows) as current:
-
-            def wait_beyond(seen: int) -> None:
-                goal = min(count, seen + 100)
-                wait_for(f"{count} rows of {rows}, after {seen}", lambda: current() >= goal)
-
-            while (reached := current()) < count:
-                wait_beyond(reached)
+            _wait_for_count(f"rows of {rows}", current, count)
 
     def check_effects(self, *consumers: str) -> None:
         """Waits until each event has had an effect, and checks that it has had one, in the order of its aggregate."""
@@ -246,10 +239,25 @@ class Installation:
     def check_webhooks(self) -> int:
         """The same for the target. Returns the number of repeated requests."""
         placed = sorted(self.sql("SELECT aggregate, version FROM placed"))
-        wait_for("the webhooks", lambda: set(placed) <= set(self.target.versions()))
+
+        def arrived() -> int:
+            return len(set(self.target.versions()).intersection(placed))
+
+        _wait_for_count("webhooks", arrived, len(set(placed)))
         received = self.target.versions()
         assert sorted(dict.fromkeys(received), key=lambda event: event[0]) == placed
         return len(received) - len(placed)
+
+
+def _wait_for_count(what: str, current: Callable[[], int], count: int) -> None:
+    """Fails if they stop coming, and not if a busy machine needs long for many of them."""
+
+    def wait_beyond(seen: int) -> None:
+        goal = min(count, seen + 100)
+        wait_for(f"{count} {what}, after {seen}", lambda: current() >= goal)
+
+    while (reached := current()) < count:
+        wait_beyond(reached)
 
 
 @contextlib.contextmanager

@@ -47,6 +47,7 @@ class Shop:
             connection.execute((HERE / "ledger.sql").read_bytes())
             self.start_serve()
             self.serve.wait_until("to lead", self.serve.leads)
+            connection.execute("INSERT INTO waljet.public_event_type VALUES ('order.*')")
             target = "INSERT INTO waljet.target (name, url, events) VALUES ('acme', %s, '{order.*}')"
             connection.execute(target, [self.target.url])
 
