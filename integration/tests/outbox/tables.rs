@@ -105,6 +105,8 @@ async fn a_dropped_table_stops_no_other(source: &str) -> Result<()> {
     has(&rig, &[("a", &[1]), ("b", of_b), ("c", &[1, 2, 3, 4])]).await?;
     ensure!(rig.polls() || !rig.log().contains("publishing the missing events"), "{}", rig.log());
     ensure!(good(&rig).await?.contains("table b.outbox was dropped"));
+    // The cleanup needs a checkpoint with a snapshot, and the first relay may not have lived to store one.
+    until_true(&rig, "SELECT snapshot IS NOT NULL FROM waljet.checkpoint").await?;
     succeeds(&rig, &["retention"]).await?;
     let dry_run = run_cli(&rig, &["replay", "--from", "table", "--aggregate", "c/1"]).await?;
     ensure!(format!("{}{}", dry_run.out, dry_run.err).contains("events  4"), "{}{}", dry_run.out, dry_run.err);
