@@ -31,6 +31,9 @@ const TOKEN_LENGTH: usize = 16;
 /// How often the conditions of the tables are checked while the relay runs.
 const CONDITION_CHECK_INTERVAL: Duration = Duration::from_secs(14);
 
+/// Each table costs several queries, and events wait meanwhile. So the interval grows for each so many tables.
+const TABLES_PER_INTERVAL: usize = 25;
+
 /// The initial timeout for a statement on an outbox table. Counting the rows takes longer after a long outage, so the
 /// timeout doubles each time it expires, up to [`MAX_STATEMENT_TIMEOUT`].
 const INITIAL_STATEMENT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -202,7 +205,9 @@ impl PolledDatabase {
     /// is not ready: stopping would not fix the table, and its unread rows could be deleted or lost in the meantime.
     pub(super) async fn check_conditions(&self) -> Result<(), Fault> {
         let checked_at = self.state().checked_at;
-        if checked_at.is_some_and(|at| at.elapsed() < CONDITION_CHECK_INTERVAL) {
+        let intervals = self.options.polled_tables().len().div_ceil(TABLES_PER_INTERVAL);
+        let interval = CONDITION_CHECK_INTERVAL.saturating_mul(intervals.try_into().unwrap_or(u32::MAX));
+        if checked_at.is_some_and(|at| at.elapsed() < interval) {
             return Ok(());
         }
         let request = self.request().await?;

@@ -21,7 +21,7 @@ use super::tree::InheritanceTree;
 use crate::connect::row::{flag, parsed, text};
 use crate::connect::wal_functions::WalFunctions;
 use crate::error::{self, CONNECTION_LOST};
-use crate::sql::quote_literal;
+use crate::sql::{quote_ident, quote_literal};
 
 impl PolledDatabase {
     /// Returns whether any table has rows that are visible in the second snapshot, and not in the first.
@@ -94,19 +94,19 @@ impl PolledDatabase {
     /// reads the end of the WAL after taking the snapshot, so it commits after every transaction in the snapshot.
     fn record_sql(&self, history: History, after: &Round, when: RoundRecording, wal: WalFunctions) -> Vec<String> {
         let mut statements = vec![format!("SELECT FROM {}", self.lock_rounds())];
-        let (mut counts, mut same_tables, mut oids) = (String::new(), String::new(), Vec::new());
-        for table in &self.state().tables {
+        let tables = self.state().tables.clone();
+        let counts = counts_sql(&tables, &snapshot(&after.snapshot));
+        let trees: Vec<InheritanceTree> = tables.iter().map(|table| table.tree.clone()).collect();
+        let (mut same_tables, mut oids) = (format!(" AND {}", InheritanceTree::are_unchanged(&trees)), Vec::new());
+        for table in &tables {
             let (oid, name) = (table.layout.table, table.table.name.quoted());
-            let new = table.ended_between(&snapshot(&after.snapshot), "(SELECT pg_current_snapshot())");
             statements.push(format!("SELECT FROM {name} LIMIT 0"));
             oids.push(oid.to_string());
-            counts.push_str(&format!(", (SELECT '{oid}:' || nullif(count(*), 0) FROM {name} WHERE {new})"));
             same_tables.push_str(&format!(" AND {}::regclass::oid = '{oid}'", quote_literal(&name)));
-            same_tables.push_str(&format!(" AND {}", table.tree.is_unchanged()));
         }
         same_tables.push_str(&format!(" AND tables::oid[] @> '{{{}}}'", oids.join(",")));
         statements.push(format!(
-            "WITH found AS MATERIALIZED (SELECT array_to_string(ARRAY[NULL{counts}], ' ') AS counts FROM waljet.checkpoint \
+            "WITH found AS MATERIALIZED (SELECT {counts} AS counts FROM waljet.checkpoint \
                WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL AND {timeline_now} = {timeline}{same_tables} \
                AND '{last}' = greatest(confirmed_lsn, \
                  (SELECT max(lsn) FROM waljet.round WHERE slot = {name} AND lsn >= '{last}'))), \
@@ -124,6 +124,28 @@ impl PolledDatabase {
         ));
         statements
     }
+}
+
+/// Returns SQL for a text with `OID:rows` for each table that has new rows since the snapshot `after`, in their order.
+///
+/// The planner's memory grows with the square of the number of subqueries, so all tables share one condition.
+/// PostgreSQL still applies it to the index of each table.
+fn counts_sql(tables: &[Arc<OpenTable>], after: &str) -> String {
+    let Some(first) = tables.first() else { return "''::text".to_owned() };
+    let rows = tables.iter().enumerate().map(|(place, open)| {
+        let (oid, xid) = (open.layout.table, quote_ident(&open.table.xid));
+        format!(
+            "SELECT {place} AS waljet_place, '{oid}'::oid AS waljet_table, {xid}, xmin FROM {}",
+            open.table.name.quoted()
+        )
+    });
+    // A union has the column names of its first branch.
+    format!(
+        "(SELECT coalesce(string_agg(waljet_table || ':' || rows, ' ' ORDER BY waljet_place), '') \
+          FROM (SELECT waljet_place, waljet_table, count(*) AS rows FROM ({}) new WHERE {} GROUP BY 1, 2) counted)",
+        Vec::from_iter(rows).join(" UNION ALL "),
+        first.ended_between(after, "(SELECT pg_current_snapshot())")
+    )
 }
 
 impl Tables for PolledDatabase {

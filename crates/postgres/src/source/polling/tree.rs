@@ -11,7 +11,7 @@ use waljet_pgoutput::Oid;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::options::TableName;
-use crate::sql::quote_literal;
+use crate::sql::array_literal;
 
 /// A table with all of its partitions and child tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,12 +50,13 @@ impl InheritanceTree {
         Ok(tree)
     }
 
-    /// Returns the condition that the snapshot of a statement shows this tree.
-    pub(super) fn is_unchanged(&self) -> String {
+    /// Returns the condition that the snapshot of a statement shows these trees.
+    pub(super) fn are_unchanged(trees: &[Self]) -> String {
+        let members = array_literal(trees.iter().map(|tree| Some(&*tree.members)));
+        let links = array_literal(trees.iter().map(|tree| Some(&*tree.fingerprint)));
         format!(
-            "{} = {}",
-            fingerprint(&format!("{}::oid[]", quote_literal(&self.members))),
-            quote_literal(&self.fingerprint)
+            "NOT EXISTS (SELECT FROM unnest({members}::text[], {links}::text[]) tree (members, links) WHERE {} <> links)",
+            fingerprint("members::oid[]")
         )
     }
 }
