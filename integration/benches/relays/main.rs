@@ -23,16 +23,14 @@ mod contestant;
 mod debezium;
 mod drain;
 mod faults;
+mod features;
 mod jetstream;
 mod latency;
 mod meter;
 mod migration;
 mod plot;
 mod polling;
-mod refill;
-mod replay;
 mod report;
-mod search;
 mod straightforward;
 mod tenants;
 mod timers;
@@ -58,9 +56,7 @@ usage: ./bench [OPTION]...
        ./bench --poll [OPTION]...        the source without a slot; see --poll --help
        ./bench --timers [OPTION]...      events for later; see --timers --help
        ./bench --migration [OPTION]...   the wait of events around a large UPDATE of another table; see --migration --help
-       ./bench --refill [OPTION]...      a lost stream of a million events, beside their backlog; see --refill --help
-       ./bench --replay [OPTION]...      a replay of a million events, beside their backlog; see --replay --help
-       ./bench --search [OPTION]...      the events of one aggregate among a million; see --search --help
+       ./bench --features [OPTION]...    repairs, replays and all other paths, beside the live rate; see --features --help
        ./bench --tenants [OPTION]...     1,000 tables that match a pattern, beside one table; see --tenants --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
@@ -151,14 +147,8 @@ async fn main() -> Result<()> {
     if args.next_if_eq("--migration").is_some() {
         return Box::pin(migration::run(args)).await;
     }
-    if args.next_if_eq("--refill").is_some() {
-        return Box::pin(refill::run(args)).await;
-    }
-    if args.next_if_eq("--replay").is_some() {
-        return Box::pin(replay::run(args)).await;
-    }
-    if args.next_if_eq("--search").is_some() {
-        return Box::pin(search::run(args)).await;
+    if args.next_if_eq("--features").is_some() {
+        return Box::pin(features::run(args)).await;
     }
     if args.next_if_eq("--tenants").is_some() {
         return Box::pin(tenants::run(args)).await;

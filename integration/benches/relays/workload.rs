@@ -58,6 +58,11 @@ impl Backlog {
 
     /// Commits the events, and begins each transaction with a statement of PL/pgSQL, in which `t` is its number.
     pub(crate) async fn write_with(&self, client: &Client, first: &str) -> Result<()> {
+        self.write_about(client, first, "(t + n) % 1000").await
+    }
+
+    /// Like [`write_with`](Self::write_with), with an expression for the aggregate of row `n` of a transaction.
+    pub(crate) async fn write_about(&self, client: &Client, first: &str, aggregate: &str) -> Result<()> {
         let Self { events, together, payload, .. } = *self;
         let transactions = events / together;
         // A repeated character would be compressed to nothing.
@@ -75,7 +80,7 @@ impl Backlog {
             .batch_execute(&format!(
                 "DO $$ BEGIN FOR t IN 1..{transactions} LOOP {first}
                      INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
-                     SELECT 'order', ((t + n) % 1000)::text, 'paid', jsonb_build_object('filler', repeat('x', {payload}))
+                     SELECT 'order', ({aggregate})::text, 'paid', jsonb_build_object('filler', repeat('x', {payload}))
                      FROM generate_series(1, {together}) n;
                      COMMIT; {mark}
                  END LOOP; END $$"
