@@ -54,11 +54,11 @@ pub use outbox::lookup::RowLookup;
 pub use outbox::readers::{FULL_TARGETS, NAMED_READERS, ReadTargets, reader_positions};
 pub use outbox::retention::{CleanUp, Cleaner, Deletes, OldPartitions, PartitionChanges};
 pub use outbox::row::{
-    RowOptions, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id, reusable_ids,
-    rows_not_stored, wait_for_writers,
+    RowOptions, RowSession, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
+    reusable_ids, rows_not_stored, wait_for_writers,
 };
 pub use outbox::sample::{SampledColumn, TableSample};
-pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
+pub use outbox::scan::{OutboxScan, RowTime, ScanOptions, ScannedRow, TableScan};
 pub use outbox::search::{EventRow, RowNames, RowSearch, SearchedTable};
 pub use outbox::time_zone;
 pub use setup::check::access::check_access;

@@ -237,6 +237,11 @@ pub struct SourceTable {
 }
 
 impl SourceTable {
+    /// Returns the column with the event id.
+    pub(crate) fn id(&self) -> &str {
+        self.columns.first().map_or("", String::as_str)
+    }
+
     /// Returns all columns that are read if they exist.
     pub(crate) fn mapped(&self) -> impl Iterator<Item = &String> {
         self.columns.iter().chain(&self.assumed).chain(&self.further)
@@ -293,6 +298,11 @@ impl SourceOptions {
     /// Returns the outbox tables as a [relation](TableName::listed).
     pub(crate) fn listed(&self) -> String {
         TableName::listed(self.tables.iter().map(|table| &table.name))
+    }
+
+    /// Returns the outbox tables for a query about each of them that needs no further values.
+    pub(crate) fn each_table(&self) -> Vec<(&TableName, [&str; 0])> {
+        self.tables.iter().map(|table| (&table.name, [])).collect()
     }
 
     /// Returns an SQL array with the OIDs of the outbox tables that exist.

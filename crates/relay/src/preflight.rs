@@ -9,7 +9,7 @@ use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::diagnosis::{Authority, Diagnosis, Flags, Step, Verdict, diagnose, plan};
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID, SLOT_ACTIVE, SLOT_INVALIDATED};
 use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SCHEMA_OLDER, SLOT_MISSING, TABLE_MISSING};
-use waljet_postgres::time_zone::check_due_time;
+use waljet_postgres::time_zone::due_time_faults;
 use waljet_postgres::{CLEAN_UP, SCHEMA_CHECK, SharedConnection, SharedControlConnection, TableName, check_clean_up};
 
 use crate::checkpoint::RelayCheckpointStore;
@@ -67,10 +67,8 @@ impl Preflight {
                     let what = format!("{} [{}]", fault.message, fault.code);
                     Check::warning("outbox tables", what, fault.advice.unwrap_or_default())
                 }));
-                for (table, name) in config.tables() {
-                    let result = check_due_time(&config.source.connect, name, &table.columns).await;
-                    postgres.extend(result.err().map(|fault| Check::fault("due time", fault)));
-                }
+                let faults = Box::pin(due_time_faults(&config.source.connect, &Vec::from_iter(config.tables()))).await;
+                postgres.extend(faults.into_iter().map(|fault| Check::fault("due time", fault)));
             }
             // Users cannot change the built-in server's settings, so warnings about them are useless.
             nats.retain(|check| !config.has_own_broker || !matches!(check.finding, Finding::Warning { .. }));

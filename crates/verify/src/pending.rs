@@ -17,7 +17,7 @@ use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState, ReplaySelection,
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::{
-    PolledDatabase, ReplaySource, RowOptions, SharedControlConnection, identify, rows_not_stored, slot,
+    PolledDatabase, ReplaySource, RowOptions, RowSession, SharedControlConnection, identify, rows_not_stored, slot,
 };
 use waljet_relay::RelayOptions;
 use waljet_relay::checkpoint::{self, RelayCheckpointStore};
@@ -119,9 +119,10 @@ async fn add_rows_after_snapshot(
     checkpoint: &Checkpoint,
     collector: &mut Collector,
 ) -> Result<(), Fault> {
+    let session = RowSession::new(&config.source.connect);
     for (table, name) in config.with_existing_columns().await?.tables() {
         let rows = RowOptions {
-            connect: config.source.connect.clone(),
+            session: session.clone(),
             table: name.clone(),
             id: table.columns.id.clone(),
             created_at: table.columns.created_at.clone(),
@@ -152,11 +153,12 @@ pub(super) async fn earlier_rows(config: &RelayOptions, collector: &mut Collecto
         }
         earlier => earlier?,
     };
+    let session = RowSession::new(&config.source.connect);
     for ((table, name), condition) in tables.into_iter().zip(earlier.conditions) {
         let Some(condition) = condition else { continue };
-        let (connect, id) = (config.source.connect.clone(), table.columns.id.clone());
+        let (session, id) = (session.clone(), table.columns.id.clone());
         let rows =
-            RowOptions { connect, table: name.clone(), id, created_at: None, zone: ColumnZone::Exact, stored: None };
+            RowOptions { session, table: name.clone(), id, created_at: None, zone: ColumnZone::Exact, stored: None };
         let (ids, mut add_result) = (config.outbox.event_ids(table), Ok(()));
         rows.ids(&condition, |id| {
             count += 1;

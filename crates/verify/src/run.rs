@@ -20,7 +20,7 @@ use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{CloudEventMode, CommitTimes};
 use waljet_postgres::error::POLL_SEQUENCE;
 use waljet_postgres::{
-    RowTime, ScanOptions, TableScan, end_of_wal, last_position, polling_faults, presence, server_time, switch_points,
+    OutboxScan, RowTime, ScanOptions, end_of_wal, last_position, polling_faults, presence, server_time, switch_points,
 };
 use waljet_relay::journal::archive;
 use waljet_relay::{CheckpointStore, RelayOptions};
@@ -322,10 +322,9 @@ impl VerifyRun<'_> {
         let VerifyOptions { since, until, .. } = self.options;
         let options = ScanOptions { since, until, with_others: self.collector.other_relay };
         let mut start = since.map(|since| before(since, CLOCK_MARGIN));
+        let mut tables = OutboxScan::open(&self.config.source, self.config.message_options(), options).await?;
         for (number, (table, name)) in (0..).zip(self.config.tables()) {
-            let scan =
-                TableScan::open(&self.config.source, self.config.message_options(), name, &table.columns, options);
-            let mut scan = scan.await?;
+            let mut scan = tables.next_table().await?;
             match scan.time() {
                 RowTime::Exact => {}
                 RowTime::Local => {

@@ -3,6 +3,7 @@
 //! This file holds the state of a session. `logging_in` opens one, and `statements` runs SQL in it. Behind a pooler in
 //! transaction mode, a session cannot keep settings or prepared statements, so each transaction sends its settings.
 
+mod each_table;
 mod logging_in;
 pub(crate) mod long_read;
 mod statements;

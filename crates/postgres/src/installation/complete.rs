@@ -35,11 +35,8 @@ pub fn is_complete(source: &SourceOptions) -> BoxFuture<'_, Result<bool, Fault>>
 /// Returns whether the outbox can be read: the tables are prepared for polling, or slot and publication are usable.
 async fn is_readable(control: &ControlConnection, source: &SourceOptions) -> Result<bool, Fault> {
     if let Some(tables) = &source.polled {
-        let mut is_ready = objects::is_migrated(control).await?;
-        for table in tables {
-            is_ready &= objects::is_prepared(control, table).await?;
-        }
-        return Ok(is_ready);
+        let is_migrated = objects::is_migrated(control).await?;
+        return Ok(is_migrated && !objects::are_prepared(control, tables).await?.contains(&false));
     }
     let mut faults = Vec::new();
     let (has_slot, published) =

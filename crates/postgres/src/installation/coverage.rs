@@ -47,7 +47,7 @@ use crate::connect::server_error::ServerError;
 use crate::error::{COLUMN_MISSING, POLL_XID, PRIVILEGE, PUBLICATION_TABLE, TABLE_MISSING};
 use crate::options::{Moment, Pending, SourceOptions, SourceTable, TableChanges, TableName, Unread};
 use crate::outbox::time_zone::ColumnTypes;
-use crate::setup::polling::objects::is_prepared;
+use crate::setup::polling::objects::are_prepared;
 use crate::setup::publication::{NO_TABLES, Published, tables_of};
 use crate::sql::{array_literal, quote_ident, quote_literal};
 
@@ -209,6 +209,10 @@ impl Coverage {
         let only_new = SourceOptions::new(source.connect.clone(), &source.slot, &source.publication, tables);
         let published = Published::read(control, &only_new).await?;
         let types = ColumnTypes::read_on(control, new.iter().map(|(table, _)| &table.name).collect()).await?;
+        let names: HashSet<&TableName> = new.iter().map(|(table, _)| &table.name).collect();
+        let polled: Vec<_> = source.polled_tables().iter().filter(|one| names.contains(&one.name)).cloned().collect();
+        let prepared = are_prepared(control, &polled).await?;
+        let prepared: HashMap<&TableName, bool> = polled.iter().map(|table| &table.name).zip(prepared).collect();
         let is_matched = |table: &SourceTable| source.patterns.matched.contains_key(&table.name);
         let mut matched = source.tables.iter().filter(|table| is_matched(table)).count()
             - new.iter().filter(|(table, _)| is_matched(table)).count();
@@ -216,16 +220,13 @@ impl Coverage {
             let candidate = source.patterns.of(name).map(|pattern| Candidate { name, pattern, types });
             let search = candidate.as_ref().and_then(|one| stored.search_before(&one.pattern.table.name, found.oid));
             matched += usize::from(candidate.is_some());
-            let polled = source.polled_tables().iter().find(|table| table.name == *name);
             let decision = records.iter().copied().find(|record| record.oid == found.oid && record.pending().is_some());
-            let unread = match (polled, decision) {
+            let unread = match (prepared.get(name).copied(), decision) {
                 _ if candidate.is_some() && matched > patterns::MAX_TABLES => Some(Unread::TooMany),
                 _ if candidate.as_ref().is_some_and(|candidate| !candidate.fits()) => Some(Unread::Unfit),
                 (None, _) if state.fault(&source.publication, name).is_some() => Some(Unread::Unpublished),
                 (None, _) if state.columns_fault(&source.publication, table).is_some() => Some(Unread::Unpublished),
-                (Some(table), _) if state.table_fault(name).is_some() || !is_prepared(control, table).await? => {
-                    Some(Unread::Unprepared)
-                }
+                (Some(is_prepared), _) if state.table_fault(name).is_some() || !is_prepared => Some(Unread::Unprepared),
                 _ if !found.is_readable => Some(Unread::Unreadable),
                 (None, Some(decision)) if decision.is_early => Some(Unread::Scheduled),
                 (_, Some(_)) => None,

@@ -61,23 +61,24 @@ impl EarlierRows {
         if !control.has_had_rows("takeover").await? {
             return Ok(found);
         }
-        for ((table, name), condition) in tables.iter().zip(&mut found.conditions) {
-            // Use the id and time columns that were recorded, even if others are configured now, because the hashes
-            // were made from them. Fall back to the configuration only if they no longer exist.
-            let oid = name.oid();
-            let column = format!("SELECT attname FROM pg_attribute WHERE attrelid = {oid} AND attname =");
-            // Find the record by OID or by name: a renamed table has kept its OID, and a rebuilt one its name. The
-            // first statement only checks the privilege that the returned condition will need.
-            let sql = format!(
-                "SELECT FROM waljet.earlier_rows LIMIT 0;
-                SELECT outbox::oid AS oid, ({column} id_column) AS id, ({column} time_column) AS time, newest,
-                    by_condition, stream_created, stream_sequence
-                FROM waljet.takeover WHERE slot = {slot} AND (outbox = {oid} OR outbox_name = {})
-                ORDER BY outbox <> {oid} LIMIT 1",
-                quote_literal(&name.quoted())
-            );
-            let rows = control.rows("read which rows are from before the relay", &sql).await;
-            let Some(row) = rows.map_err(|fault| with_grant(fault, "SELECT", &control))?.pop() else { continue };
+        // Use the id and time columns that were recorded, even if others are configured now, because the hashes were
+        // made from them. Fall back to the configuration only if they no longer exist.
+        let column = "SELECT attname FROM pg_attribute WHERE attrelid = listed.oid AND attname =";
+        // Find the record by OID or by name: a renamed table has kept its OID, and a rebuilt one its name. The first
+        // condition only checks the privilege that the returned one will need.
+        let sql = format!(
+            r#"SELECT outbox::oid AS oid, ({column} id_column) AS id, ({column} time_column) AS time, newest,
+                by_condition, stream_created, stream_sequence
+            FROM waljet.takeover WHERE (SELECT true FROM waljet.earlier_rows LIMIT 0) IS NULL AND slot = {slot}
+                AND (outbox = listed.oid OR outbox_name =
+                    (SELECT format('"%s"."%s"', replace(listed.schema, '"', '""'), replace(listed.name, '"', '""'))))
+            ORDER BY outbox <> listed.oid LIMIT 1"#
+        );
+        let listed: Vec<_> = tables.iter().map(|(_, name)| (*name, [])).collect();
+        let all = control.rows_of_each("read which rows are from before the relay", [], listed, &sql).await;
+        let all = all.map_err(|fault| with_grant(fault, "SELECT", &control))?;
+        for (((table, name), condition), mut rows) in tables.iter().zip(&mut found.conditions).zip(all) {
+            let Some(row) = rows.pop() else { continue };
             let hash = hash(name, &optional(&row, "id").unwrap_or_else(|| table.columns.id.clone()));
             // This form costs one index lookup per row. For a join, the planner would need statistics.
             let mut is_earlier = format!(
@@ -202,9 +203,7 @@ impl Recording {
             )
             .hint(hint!("keep the checkpoint in PostgreSQL (checkpoint.store), and run {}", Init)));
         }
-        for table in awaited {
-            until_writers_end(&control, table, DEFAULT_CREATE_TIMEOUT).await?;
-        }
+        until_writers_end(&control, awaited, DEFAULT_CREATE_TIMEOUT).await?;
         control.set(&[("statement_timeout", "0")]).await?;
         for table in &source.tables {
             control.wait_for_migration(&table.name).await?;

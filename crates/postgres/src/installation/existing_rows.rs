@@ -4,7 +4,7 @@
 use waljet_fault::Fault;
 
 use crate::connect::row::{flag, parsed};
-use crate::options::{SourceOptions, TableName};
+use crate::options::{SourceOptions, SourceTable, TableName};
 use crate::setup::slot_order;
 use crate::sql::quote_literal;
 
@@ -23,17 +23,16 @@ pub struct ExistingRows {
 /// Returns the outbox tables that have rows. For a table that the role may not read, only its size tells.
 pub async fn find(source: &SourceOptions) -> Result<Vec<ExistingRows>, Fault> {
     let (control, mut found) = (source.connect.acquire().await?, Vec::new());
-    for table in source.tables.iter().map(|table| &table.name) {
+    // Another kind of relation may be a view, and querying that would run its owner's code.
+    let sql = format!(
+        "SELECT {IS_READABLE} AS is_readable FROM pg_class c WHERE oid = listed.oid AND relkind IN ('r', 'p') \
+         AND (relhassubclass AND relkind = 'r' OR EXISTS (SELECT FROM (SELECT c.oid \
+           UNION SELECT relid::oid FROM pg_partition_tree(c.oid)) parts (part) WHERE pg_relation_size(part) > 0))"
+    );
+    let used = control.rows_of_each("look for rows of the outbox", [], source.each_table(), &sql).await?;
+    for (SourceTable { name: table, .. }, mut used) in source.tables.iter().zip(used) {
+        let Some(used) = used.pop() else { continue };
         let context = format!("count the rows of {table}");
-        // Another kind of relation may be a view, and querying that would run its owner's code.
-        let sql = format!(
-            "SELECT {} AS is_readable FROM pg_class c WHERE oid = {} AND relkind IN ('r', 'p') AND (relhassubclass \
-             AND relkind = 'r' OR EXISTS (SELECT FROM (SELECT c.oid UNION SELECT relid::oid FROM pg_partition_tree(c.oid)) \
-             parts (part) WHERE pg_relation_size(part) > 0))",
-            IS_READABLE,
-            table.oid()
-        );
-        let Some(used) = control.rows(&context, &sql).await?.pop() else { continue };
         let mut count = None;
         if flag(&used, "is_readable") {
             let sql = format!("SELECT count(*) FROM (SELECT FROM {} LIMIT {MANY_ROWS}) some_rows", table.quoted());

@@ -127,7 +127,7 @@ impl Installation {
         let stored = self.control.rows_within("look for earlier rows of the outbox", &sql, NEXT_ROW_TIMEOUT).await?;
         if stored.iter().any(|row| flag(row, "has_some")) {
             // An open transaction may hold a lower sequence number. Its row must not be both unsent and published.
-            until_writers_end(&self.control, &outbox(), NEXT_ROW_TIMEOUT).await?;
+            until_writers_end(&self.control, &[&outbox()], NEXT_ROW_TIMEOUT).await?;
         }
         Ok(())
     }

@@ -17,10 +17,14 @@ use waljet_pipeline::{ColumnZone, OutboxTable, Visible};
 use super::row::{RowOptions, instant_micros, micros, until_writers_end_quietly};
 use super::writer::{SqlSnapshot, shows_unfinished};
 use crate::connect::control_connection::ControlConnection;
+use crate::connect::control_connection::long_read::LongRead;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::options::{SourceOptions, TableName};
 use crate::sql::{quote_ident, quote_literal};
+
+/// How many tables a survey reads, and locks, in one transaction.
+const TABLES_PER_READ: usize = 50;
 
 /// The columns of a table that show the age of a row. Columns with an unusual type are ignored.
 #[derive(Clone, Debug)]
@@ -50,34 +54,36 @@ impl AgeColumns {
         control: &ControlConnection,
         tables: &[(&OutboxTable, &TableName)],
     ) -> Result<Vec<Self>, Fault> {
+        // A subquery for the name of a configured column, which is NULL unless it exists with one of these types.
+        let find = |column: &str, types: &str| {
+            format!(
+                "(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attname = listed.{column} \
+                 AND atttypid = ANY ('{{{types}}}'::regtype[])) AS {column}"
+            )
+        };
+        // `counts_up`: the column owns a sequence that has no cache, increases by 1, and does not cycle. The `LEFT JOIN`
+        // returns a row even if the table does not exist.
+        let sql = format!(
+            "SELECT {}, {}, {}, has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE') \
+             AND NOT (row_security_active(c.oid) AND current_setting('row_security') = 'off') AS is_readable, \
+             EXISTS (SELECT FROM pg_depend JOIN pg_sequence ON seqrelid = objid \
+               JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid \
+               WHERE classid = 'pg_class'::regclass AND refclassid = classid AND refobjid = c.oid \
+               AND attname = listed.sequence AND seqcache = 1 AND seqincrement = 1 AND NOT seqcycle OFFSET 0) AS counts_up \
+             FROM (SELECT) one LEFT JOIN pg_class c ON c.oid = listed.oid",
+            find("sequence", "int2,int4,int8"),
+            find("created_at", "timestamptz,timestamp"),
+            find("xid", "xid8"),
+        );
+        let mut listed = Vec::new();
+        for (OutboxTable { columns, .. }, name) in tables {
+            let names = [&columns.sequence, &columns.created_at, &columns.xid];
+            listed.push((*name, names.map(|name| name.as_deref().unwrap_or_default())));
+        }
+        let rows =
+            control.rows_of_each("read the columns of the outbox", ["sequence", "created_at", "xid"], listed, &sql);
         let mut all = Vec::new();
-        for (table, name) in tables {
-            // A subquery for the name of a configured column, which is NULL unless it exists with one of these types.
-            let find = |column: &Option<String>, types: &str| {
-                format!(
-                    "(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attname = {} \
-                     AND atttypid = ANY ('{{{types}}}'::regtype[]))",
-                    quote_literal(column.as_deref().unwrap_or_default())
-                )
-            };
-            // `counts_up`: the column owns a sequence that has no cache, increases by 1, and does not cycle. The `LEFT
-            // JOIN` returns a row even if the table does not exist.
-            let sql = format!(
-                "SELECT {} AS sequence, {} AS created_at, {} AS xid, has_table_privilege(c.oid, 'SELECT') \
-                 AND has_schema_privilege(relnamespace, 'USAGE') \
-                 AND NOT (row_security_active(c.oid) AND current_setting('row_security') = 'off') AS is_readable, \
-                 EXISTS (SELECT FROM pg_depend JOIN pg_sequence ON seqrelid = objid \
-                   JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid \
-                   WHERE classid = 'pg_class'::regclass AND refclassid = classid AND refobjid = c.oid AND attname = {} \
-                   AND seqcache = 1 AND seqincrement = 1 AND NOT seqcycle) AS counts_up \
-                 FROM (SELECT) one LEFT JOIN pg_class c ON c.oid = {}",
-                find(&table.columns.sequence, "int2,int4,int8"),
-                find(&table.columns.created_at, "timestamptz,timestamp"),
-                find(&table.columns.xid, "xid8"),
-                quote_literal(table.columns.sequence.as_deref().unwrap_or_default()),
-                name.oid()
-            );
-            let row = control.row(&format!("read the columns of {name}"), &sql).await?;
+        for ((table, name), row) in tables.iter().zip(rows.await?.into_iter().flatten()) {
             let [sequence, created_at, xid] = ["sequence", "created_at", "xid"].map(|column| optional(&row, column));
             let [is_readable, counts_up] = ["is_readable", "counts_up"].map(|column| flag(&row, column));
             let zone = table.columns.created_at_zone.clone();
@@ -155,25 +161,26 @@ impl AgeColumns {
         rows.read(&sql, |row| each(text(row, "id"), age(row))).await
     }
 
-    /// Reads the limit with a scan of the whole table. A column gives no limit if any row has NULL in it.
-    async fn limit(&self, control: &ControlConnection) -> Result<Option<Limit>, Fault> {
-        let sql = format!(
+    /// Returns the query for the limit, which scans the whole table. A column gives no limit if any row has NULL in it.
+    fn limit_sql(&self) -> String {
+        format!(
             "SELECT count(*) = 0 AS is_empty, CASE WHEN count(sequence) = count(*) THEN max(sequence) END AS sequence, \
              CASE WHEN count(created_at) = count(*) THEN max(created_at) END AS created_at \
              FROM (SELECT {}::bigint AS sequence, {} AS created_at FROM {} OFFSET 0) ages",
             value(self.sequence.as_deref()),
             micros(self.created_at.as_deref()),
             self.table.quoted()
-        );
-        let rows = control.scan(&format!("find the newest row of {}", self.table), &self.table, sql).await?;
-        let Some(row) = rows.first() else { return Ok(None) };
-        Ok(match ["sequence", "created_at"].map(|column| text(row, column).parse().ok()) {
+        )
+    }
+
+    fn limit(&self, row: &SimpleQueryRow) -> Option<Limit> {
+        match ["sequence", "created_at"].map(|column| text(row, column).parse().ok()) {
             _ if flag(row, "is_empty") => Some(Limit::Empty),
             // Without a time, a sequence that can hand out lower values later says nothing about a row's age.
             [_, None] if !self.counts_up => None,
             [Some(last), created_at] => Some(Limit::Sequence { last, created_at }),
             [None, created_at] => created_at.map(Limit::Time),
-        })
+        }
     }
 }
 
@@ -185,18 +192,22 @@ pub fn survey_tables<'a>(
 ) -> BoxFuture<'a, Result<Survey, Fault>> {
     Box::pin(async move {
         let (control, mut limits) = (ControlConnection::connect(&source.connect).await?, TableLimits::new());
-        for columns in AgeColumns::read(&control, tables).await? {
-            if !columns.is_readable {
-                continue;
-            }
-            // Wait for current writers before reading the limit. The slot may already have sent a transaction that is
-            // not visible yet, for example while it waits for a standby, and the limit must include its rows.
-            until_writers_end_quietly(&control, &columns.table).await?;
-            limits.extend(columns.limit(&control).await?.map(|limit| (columns.key(), limit)));
-            // Wait again: an open transaction may hold a sequence value within the limit, and must commit before the
-            // witness does.
-            until_writers_end_quietly(&control, &columns.table).await?;
+        let mut readable = AgeColumns::read(&control, tables).await?;
+        readable.retain(|columns| columns.is_readable);
+        let names: Vec<&TableName> = readable.iter().map(|columns| &columns.table).collect();
+        // Wait for current writers before reading the limits. The slot may already have sent a transaction that is not
+        // visible yet, for example while it waits for a standby, and the limits must include its rows.
+        until_writers_end_quietly(&control, &names).await?;
+        for (some, tables) in readable.chunks(TABLES_PER_READ).zip(names.chunks(TABLES_PER_READ)) {
+            let queries: Vec<String> = some.iter().map(AgeColumns::limit_sql).collect();
+            let context = "find the newest row of the outbox";
+            let rows =
+                control.long_read(LongRead { context, tables, queries: &queries, ..LongRead::default() }).await?;
+            limits.extend(some.iter().zip(&rows).filter_map(|(one, row)| Some((one.key(), one.limit(row)?))));
         }
+        // Wait again: an open transaction may hold a sequence value within a limit, and must commit before the witness
+        // does.
+        until_writers_end_quietly(&control, &names).await?;
         if limits.values().filter(|limit| **limit == Limit::Empty).count() == tables.len() {
             return Ok(Survey { limits, witness: None });
         }

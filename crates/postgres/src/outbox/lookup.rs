@@ -155,8 +155,9 @@ impl RowLookup {
         reads: Reads,
     ) -> Result<Self, Fault> {
         let mut tables: Vec<LookupTable> = Vec::new();
-        for (table, options) in source.tables.iter().zip(&outbox.tables) {
-            tables.push(LookupTable::read(&control, (table, &options.columns), reads).await?);
+        let columns = LookupTable::read_columns(&control, source).await?;
+        for ((table, options), rows) in source.tables.iter().zip(&outbox.tables).zip(columns) {
+            tables.push(LookupTable::new(&control, (table, &options.columns), rows, reads)?);
         }
         let mut fallback_id_rules = vec![IdRule::of(outbox).for_tables(outbox)];
         // Among several tables, a number without its prefix could find the wrong row.
@@ -198,7 +199,12 @@ impl RowLookup {
     /// Returns the array of the ids that the rows of these events have in a table. It has NULL where no row can have
     /// the event.
     fn array(&self, (index, table): (usize, &LookupTable), entries: &[JournalEntry]) -> String {
-        let ids = entries.iter().map(|entry| table.row_id(self.ids_of(entry, index), entry));
+        let ids = entries.iter().map(|entry| {
+            // Finding the rule takes a pass over all tables, and most events cannot be in this one by any rule.
+            let mut rules = self.recorded_id_rules.iter().map(|(_, ids)| ids).chain(&self.fallback_id_rules);
+            rules.find_map(|ids| table.row_id(ids.get(index)?.as_ref(), entry))?;
+            table.row_id(self.ids_of(entry, index), entry)
+        });
         format!("{}::{}[]", array_literal(ids), table.id.form.name())
     }
 
@@ -391,29 +397,37 @@ fn joins_for(located: &[Option<usize>]) -> VecDeque<Join> {
 }
 
 impl LookupTable {
-    /// Reads a table's columns from the catalog.
-    async fn read(
+    /// Reads the columns of each table from the catalog.
+    async fn read_columns(
         control: &ControlConnection,
-        (table, names): (&SourceTable, &Columns),
-        reads: Reads,
-    ) -> Result<Self, Fault> {
-        let name = &table.name;
+        source: &SourceOptions,
+    ) -> Result<Vec<Vec<SimpleQueryRow>>, Fault> {
         // One row for each column. `base` is its type, or the base type of its domain. `is_indexed`: the column is the
         // first of a valid, non-partial index. `divides`: it is the timestamp by which the table is range-partitioned.
         let sql = format!(
             "SELECT attrelid, attname, {}, base.typname, base.typcategory, format_type(base.oid, -1) AS base, \
-             has_table_privilege(attrelid, 'SELECT') OR has_column_privilege(attrelid, attnum, 'SELECT') AS is_granted, \
+             (has_table_privilege(attrelid, 'SELECT') OR has_column_privilege(attrelid, attnum, 'SELECT')) \
+               AND has_schema_privilege(listed.schema, 'USAGE') AS is_granted, \
              EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indkey[0] = attnum AND indisvalid \
-               AND indpred IS NULL) AS is_indexed, \
+               AND indpred IS NULL OFFSET 0) AS is_indexed, \
              base.typname IN ('timestamptz', 'timestamp') AND EXISTS (SELECT FROM pg_partitioned_table \
                WHERE partrelid = attrelid AND partattrs[0] = attnum AND partstrat = 'r') AS divides \
              FROM pg_attribute JOIN pg_type own ON own.oid = atttypid \
              JOIN pg_type base ON base.oid = coalesce(nullif(own.typbasetype, 0), own.oid) \
-             WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
-            resolved_atttypid(),
-            quote_literal(&name.quoted())
+             WHERE attrelid = listed.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+            resolved_atttypid()
         );
-        let mut rows = control.rows(&format!("read the columns of {name}"), &sql).await?;
+        control.rows_of_each("read the columns of the outbox", [], source.each_table(), &sql).await
+    }
+
+    /// Describes a table with these rows of [`read_columns`](Self::read_columns).
+    fn new(
+        control: &ControlConnection,
+        (table, names): (&SourceTable, &Columns),
+        mut rows: Vec<SimpleQueryRow>,
+        reads: Reads,
+    ) -> Result<Self, Fault> {
+        let name = &table.name;
         let missing = || Fault::new(TABLE_MISSING, format!("table {name} does not exist"));
         let oid = Oid(parsed(rows.first().ok_or_else(missing)?, "attrelid")?);
         let divides = rows.iter().find(|row| flag(row, "divides") && flag(row, "is_granted"));

@@ -9,6 +9,7 @@
 pub(crate) mod order;
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -21,25 +22,43 @@ use waljet_pipeline::{ColumnZone, EventIds, IdDigest, Visible};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::control_connection::long_read::LongRead;
+use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
 use crate::connect::options::ConnectOptions;
-use crate::connect::row::{flag, optional, text};
+use crate::connect::row::{flag, optional, parsed, text};
 use crate::error::{CATCH_UP, OPEN_TRANSACTION, hint_grant, timed_out};
 use crate::options::TableName;
 use crate::outbox::time_zone::instant_sql;
 use crate::outbox::writer;
 use crate::setup::slot::waits::{WAIT_REPORT_INTERVAL, Wait, session_name};
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::quote_ident;
 
 /// How often to check whether transactions have ended.
 const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a statement that reads a whole table may take until its next row.
 pub(crate) const NEXT_ROW_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// A session that its clones share, to read one table after another. It begins at the first query.
+#[derive(Clone, Debug)]
+pub struct RowSession(Arc<(ConnectOptions, LazyConnection)>);
+
+impl RowSession {
+    /// Creates the session without connecting.
+    #[must_use]
+    pub fn new(connect: &ConnectOptions) -> Self {
+        Self(Arc::new((connect.clone(), LazyConnection::default())))
+    }
+
+    async fn acquire(&self) -> Result<ConnectionGuard<'_>, Fault> {
+        let (connect, connection) = &*self.0;
+        connection.acquire(ControlConnection::connect(connect)).await
+    }
+}
+
 /// The table to read, and its columns.
 #[derive(Clone, Debug)]
 pub struct RowOptions {
     /// The database.
-    pub connect: ConnectOptions,
+    pub session: RowSession,
     /// The outbox table.
     pub table: TableName,
     /// The column with the event id.
@@ -124,7 +143,7 @@ pub fn may_reuse_xids(options: &RowOptions, at: Timestamp) -> BoxFuture<'_, Resu
     })
 }
 
-/// Waits until all current writers of a table have ended. Then their rows are visible or rolled back.
+/// Waits until all current writers of some tables have ended. Then their rows are visible or rolled back.
 ///
 /// # Errors
 ///
@@ -135,31 +154,33 @@ pub fn may_reuse_xids(options: &RowOptions, at: Timestamp) -> BoxFuture<'_, Resu
 /// May be cancelled.
 pub fn wait_for_writers<'a>(
     connect: &'a ConnectOptions,
-    table: &'a TableName,
+    tables: &'a [&'a TableName],
     limit: Duration,
 ) -> BoxFuture<'a, Result<(), Fault>> {
-    Box::pin(async move { until_writers_end(&ControlConnection::connect(connect).await?, table, limit).await })
+    Box::pin(async move { until_writers_end(&ControlConnection::connect(connect).await?, tables, limit).await })
 }
 
 /// Like [`wait_for_writers`], in a session that exists.
 pub(crate) async fn until_writers_end(
     control: &ControlConnection,
-    table: &TableName,
+    tables: &[&TableName],
     limit: Duration,
 ) -> Result<(), Fault> {
     let mut wait = Wait::default();
-    let report = |who: &str| {
+    let report = |who: &str, table: &TableName| {
         let what = format!("waiting for {who}, which has written to {table}");
         wait.report(Fault::new(OPEN_TRANSACTION, what).hint("wait for that transaction, or end it"));
     };
-    let Some(who) = remaining_writer(control, table, limit, report).await? else { return Ok(()) };
-    Err(unfinished_writer(CATCH_UP, &who, table, limit))
+    let Some((who, index)) = remaining_writer(control, tables, limit, report).await? else { return Ok(()) };
+    Err(unfinished_writer(CATCH_UP, &who, tables[index], limit))
 }
 
 /// Like [`until_writers_end`], for routine work in the background. No event waits for it, so the wait is not logged.
-pub(crate) async fn until_writers_end_quietly(control: &ControlConnection, table: &TableName) -> Result<(), Fault> {
-    let Some(who) = remaining_writer(control, table, NEXT_ROW_TIMEOUT, |_| {}).await? else { return Ok(()) };
-    Err(unfinished_writer(OPEN_TRANSACTION, &who, table, NEXT_ROW_TIMEOUT))
+pub(crate) async fn until_writers_end_quietly(control: &ControlConnection, tables: &[&TableName]) -> Result<(), Fault> {
+    let Some((who, index)) = remaining_writer(control, tables, NEXT_ROW_TIMEOUT, |_, _| {}).await? else {
+        return Ok(());
+    };
+    Err(unfinished_writer(OPEN_TRANSACTION, &who, tables[index], NEXT_ROW_TIMEOUT))
 }
 
 fn unfinished_writer(code: Code, who: &str, table: &TableName, limit: Duration) -> Fault {
@@ -167,43 +188,43 @@ fn unfinished_writer(code: Code, who: &str, table: &TableName, limit: Duration) 
     Fault::new(code, what).hint("commit or end that transaction, then try again")
 }
 
-/// Waits for the present writers of a table. Returns `None` when all have ended, or the name of one that is still open
-/// after `limit`. During a long wait, `report` is called with such a name.
+/// Waits for the present writers of some tables. Returns `None` when all have ended, or the name of one that is still
+/// open after `limit`, with the index of its table. During a long wait, `report` is called with such a writer.
 async fn remaining_writer(
     control: &ControlConnection,
-    table: &TableName,
+    tables: &[&TableName],
     limit: Duration,
-    mut report: impl FnMut(&str),
-) -> Result<Option<String>, Fault> {
-    let name = quote_literal(&table.quoted());
-    let who = session_name("held.pid");
+    mut report: impl FnMut(&str, &TableName),
+) -> Result<Option<(String, usize)>, Fault> {
+    let (who, listed) = (session_name("held.pid"), TableName::listed(tables.iter().copied()));
     // An insert holds `RowExclusiveLock` on the table until its transaction ends. So `pg_locks` shows every writer,
     // even a prepared transaction, which has no session.
     let writers = format!(
-        "SELECT DISTINCT virtualtransaction AS id, coalesce({who}, 'a prepared transaction') AS who \
-             FROM pg_locks held WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
-             AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
-             AND relation IN (SELECT {name}::regclass::oid \
-               UNION SELECT relid::oid FROM pg_partition_tree({name}::regclass))"
+        "SELECT virtualtransaction AS id, coalesce({who}, 'a prepared transaction') AS who, listed.place - 1 AS index \
+         FROM (SELECT *, unnest(relation || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(relation))) AS written \
+           FROM pg_locks WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
+           AND database = (SELECT oid FROM pg_database WHERE datname = current_database())) held \
+         JOIN {listed} listed ON listed.oid = written"
     );
     let began = Instant::now();
-    // Both maps lead from the id of a transaction to its description.
-    let mut previous_writers: Option<HashMap<String, String>> = None;
+    // Both maps lead from the id of a transaction to its description and its table.
+    let mut previous_writers: Option<HashMap<String, (String, usize)>> = None;
     loop {
         let mut open_writers = HashMap::new();
         for row in control.rows("find transactions that write to the table", &writers).await? {
-            open_writers.insert(text(&row, "id").to_owned(), text(&row, "who").to_owned());
+            let writer = (text(&row, "who").to_owned(), parsed::<usize>(&row, "index")?);
+            open_writers.insert(text(&row, "id").to_owned(), writer);
         }
         if let Some(before) = &previous_writers {
             // Wait only for the writers that the first poll has found.
             open_writers.retain(|id, _| before.contains_key(id));
         }
-        let Some(who) = open_writers.values().min().cloned() else { return Ok(None) };
+        let Some((who, index)) = open_writers.values().min().cloned() else { return Ok(None) };
         if began.elapsed() >= limit {
-            return Ok(Some(who));
+            return Ok(Some((who, index)));
         }
         if began.elapsed() >= WAIT_REPORT_INTERVAL {
-            report(&who);
+            report(&who, tables[index]);
         }
         previous_writers = Some(open_writers);
         sleep(WRITER_POLL_INTERVAL).await;
@@ -289,7 +310,7 @@ impl RowOptions {
 
     /// Runs a query that may read the whole table.
     pub(super) async fn read(&self, sql: &str, mut each: impl FnMut(&SimpleQueryRow)) -> Result<(), Fault> {
-        let control = ControlConnection::connect(&self.connect).await?;
+        let control = self.session.acquire().await?;
         let (context, cursors) = (format!("read the rows of {}", self.table), [sql.to_owned()]);
         let read = LongRead { context: &context, tables: &[&self.table], cursors: &cursors, ..LongRead::default() };
         control.long_read(read).await.map_err(|fault| self.hint_select(fault))?;
@@ -303,14 +324,15 @@ impl RowOptions {
                 each(&row);
             }
         }
+        control.keep_open();
         Ok(())
     }
 
     /// Like [`read`](Self::read), for a query with at most one row.
     async fn first_row(&self, sql: &str) -> Result<Option<SimpleQueryRow>, Fault> {
-        let control = ControlConnection::connect(&self.connect).await?;
+        let control = self.session.acquire().await?;
         let rows = control.scan(&format!("read the rows of {}", self.table), &self.table, sql.to_owned()).await;
-        Ok(rows.map_err(|fault| self.hint_select(fault))?.pop())
+        Ok(rows.inspect(|_| control.keep_open()).map_err(|fault| self.hint_select(fault))?.pop())
     }
 
     async fn is_true(&self, condition: &str) -> Result<bool, Fault> {
@@ -319,6 +341,6 @@ impl RowOptions {
 
     /// Adds a hint with the missing privilege, if that is the fault.
     fn hint_select(&self, fault: Fault) -> Fault {
-        hint_grant(fault, "SELECT", &self.table.quoted(), self.connect.user())
+        hint_grant(fault, "SELECT", &self.table.quoted(), self.session.0.0.user())
     }
 }

@@ -1,10 +1,11 @@
-//! Reads all rows of an outbox table, one range of pages (`ctid`) at a time, and converts them to messages as the relay
+//! Reads all rows of the outbox tables, one range of pages (`ctid`) at a time, and converts them to messages as the relay
 //! would. `waljet verify`, for example, compares these messages with the stream.
 //!
 //! Each statement is a short transaction of its own. So no snapshot keeps VACUUM from working, no lock delays the
 //! cleanup or producers, and no index is needed. The rows come in no particular order. A row that is updated meanwhile
 //! may come twice, or not at all. A rewrite of the table moves all rows to other pages, so the scan then starts again.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -24,8 +25,8 @@ use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, TableName, is_mapped};
 use crate::outbox::layout;
 use crate::outbox::time_zone::{TIMESTAMP, TIMESTAMPTZ, instant_sql, unknown_zone};
-use crate::setup::publication;
-use crate::sql::quote_ident;
+use crate::setup::publication::Published;
+use crate::sql::{quote_ident, quote_literal};
 
 /// The number of pages per statement adapts so that a statement takes at most about this long, whatever the size of the
 /// payloads.
@@ -83,13 +84,31 @@ pub struct ScannedRow {
     pub selected: bool,
 }
 
-/// Reads one table, with its partitions and the tables that inherit from it.
+/// The session in which the outbox tables are read, one after the other.
 #[derive(Debug)]
-pub struct TableScan {
+pub struct OutboxScan {
     control: ControlConnection,
     assembler: Assembler,
+    options: ScanOptions,
+    /// The tables that are not read yet.
+    remaining: VecDeque<RemainingTable>,
+}
+
+#[derive(Debug)]
+struct RemainingTable {
     table: TableName,
-    role: String,
+    names: Columns,
+    columns: Vec<ColumnLayout>,
+    /// The publication's row filter.
+    filter: Option<String>,
+}
+
+/// Reads one table, with its partitions and the tables that inherit from it.
+#[derive(Debug)]
+pub struct TableScan<'a> {
+    control: &'a ControlConnection,
+    assembler: &'a mut Assembler,
+    table: TableName,
     /// The query, up to the condition for the pages.
     select: String,
     /// The number of mapped columns (those that the configuration uses) at the start of `select`. Three more follow:
@@ -106,22 +125,54 @@ pub struct TableScan {
     batch: u64,
 }
 
-impl TableScan {
-    /// Connects, and reads the table's columns and size.
+impl OutboxScan {
+    /// Connects, and reads the columns of the source's tables.
     ///
     /// # Errors
     ///
-    /// The table or a required column does not exist, or any fault of the connection.
-    pub fn open<'a>(
-        source: &'a SourceOptions,
+    /// A table or a required column does not exist, or any fault of the connection.
+    pub fn open(
+        source: &SourceOptions,
         message_options: MessageOptions,
-        table: &'a TableName,
-        names: &'a Columns,
         options: ScanOptions,
-    ) -> BoxFuture<'a, Result<Self, Fault>> {
+    ) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let control = ControlConnection::connect(&source.connect).await?;
-            let mut columns = read_columns(&control, table, names).await?;
+            let sql = format!(
+                "SELECT attname, {} FROM pg_attribute \
+                 WHERE attrelid = listed.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+                resolved_atttypid()
+            );
+            let all = control.rows_of_each("read the columns of the outbox", [], source.each_table(), &sql).await?;
+            let published = Published::read(&control, source).await?;
+            let mut remaining = VecDeque::new();
+            for (((state, table), own), rows) in published.of(source).zip(&message_options.outbox.tables).zip(all) {
+                let columns = required_columns(&table.name, &own.columns, &rows)?;
+                // The row filter does not apply to a polling relay.
+                let filter = state.filters.clone().filter(|_| source.polled.is_none());
+                remaining.push_back(RemainingTable {
+                    table: table.name.clone(),
+                    names: own.columns.clone(),
+                    columns,
+                    filter,
+                });
+            }
+            control.set(SETTINGS).await?;
+            Ok(Self { control, assembler: begun_assembler(message_options)?, options, remaining })
+        })
+    }
+
+    /// Begins to read the next table.
+    ///
+    /// # Errors
+    ///
+    /// There is no further table, its rows cannot be selected by time, or any fault of the connection.
+    pub fn next_table(&mut self) -> BoxFuture<'_, Result<TableScan<'_>, Fault>> {
+        Box::pin(async move {
+            let Self { control, assembler, options, remaining } = self;
+            let next = remaining.pop_front().ok_or_else(|| Fault::new(TABLE_MISSING, "all outbox tables are read"));
+            let RemainingTable { table, names, mut columns, filter } = next?;
+            let (table, names) = (&table, &names);
             // The sequence and time columns are optional. The query selects NULL for one that is missing.
             let find = |name: &Option<String>| columns.iter().find(|column| Some(&column.name) == name.as_ref());
             let sequence = find(&names.sequence).map_or_else(|| "NULL".to_owned(), |column| quote_ident(&column.name));
@@ -137,10 +188,7 @@ impl TableScan {
                 }
                 _ => (RowTime::Unknown, "NULL::timestamptz".to_owned()),
             };
-            // A row is selected if it passes the publication's row filter, which does not apply to a polling relay, and
-            // lies between `since` and `until`.
-            let filter = publication::inspect(&control, &source.publication, table).await?.filters;
-            let filter = filter.filter(|_| source.polled.is_none());
+            // A row is selected if it passes the publication's row filter, and lies between `since` and `until`.
             let mut condition = format!("({})", filter.as_deref().unwrap_or("true"));
             for (limit, operator) in [(options.since, ">="), (options.until, "<")] {
                 if let Some(limit) = limit.filter(|_| time != RowTime::Unknown) {
@@ -151,20 +199,20 @@ impl TableScan {
             // The condition is either returned as a column, or filters the rows.
             let (selected, read) = if options.with_others { (&*condition, "true") } else { ("true", &*condition) };
 
-            control.set(SETTINGS).await?;
-            let (files, pages) = read_files(&control, table).await?;
+            let (files, pages) = read_files(control, table).await?;
             columns.retain(|column| is_mapped(names, &column.name));
             let list: String = columns.iter().map(|column| layout::select("", column) + ", ").collect();
             let select = format!(
                 "SELECT {list}{sequence}, date_part('epoch', {created_at}), {selected} FROM {} WHERE {read}",
                 table.quoted()
             );
-            Ok(Self {
-                mapped: columns.len(),
-                assembler: assembler(message_options, table, columns)?,
+            let mapped = columns.len();
+            set_layout(assembler, table, columns)?;
+            Ok(TableScan {
+                mapped,
+                assembler,
                 control,
                 table: table.clone(),
-                role: source.connect.user().to_owned(),
                 select,
                 time,
                 page: 0,
@@ -174,7 +222,9 @@ impl TableScan {
             })
         })
     }
+}
 
+impl TableScan<'_> {
     /// Returns what the table knows about the time of its rows.
     #[must_use]
     pub fn time(&self) -> RowTime {
@@ -214,7 +264,7 @@ impl TableScan {
         self.batch = if began.elapsed() < SLOW_STATEMENT_THRESHOLD { self.batch * 2 } else { self.batch / 2 }
             .clamp(1, MAX_PAGES);
         if self.page >= self.pages {
-            let (files, pages) = read_files(&self.control, &self.table).await?;
+            let (files, pages) = read_files(self.control, &self.table).await?;
             // A new partition has only new rows, and a dropped one has taken no others with it.
             let is_rewritten = |before: &str| {
                 let table = before.split_inclusive(':').next().unwrap_or_default();
@@ -242,7 +292,7 @@ impl TableScan {
     }
 
     fn failed(&self, context: &str, error: tokio_postgres::Error) -> Fault {
-        self.table.hint_select(self.control.failed(context, error), &self.role)
+        self.table.hint_select(self.control.failed(context, error), &self.control.role)
     }
 }
 
@@ -250,29 +300,20 @@ impl TableScan {
 /// largest. That is at least one, so that a missing privilege is reported even for an empty table.
 async fn read_files(control: &ControlConnection, table: &TableName) -> Result<(String, u64), Fault> {
     let sql = format!(
-        "WITH RECURSIVE tree AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
+        "WITH RECURSIVE tree AS (SELECT to_regclass({})::oid AS oid \
+           UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
          SELECT string_agg(concat(oid, ':', pg_relation_filenode(oid)), ' ') AS files, \
          max(pg_relation_size(oid)) / current_setting('block_size')::bigint AS pages FROM tree",
-        table.oid()
+        quote_literal(&table.quoted())
     );
-    let row = control.rows_within(&format!("read the size of {table}"), &sql, ROW_TIMEOUT).await?.pop();
+    let rows = control.rows_within(&format!("read the size of {table}"), &sql, ROW_TIMEOUT).await;
+    let row = rows.map_err(|fault| table.hint_select(fault, &control.role))?.pop();
     let row = row.ok_or_else(|| error::protocol("it sent no size"))?;
     Ok((text(&row, "files").to_owned(), text(&row, "pages").parse::<u64>().unwrap_or(0).max(1)))
 }
 
-/// Reads all columns of a table, which must have the required ones.
-async fn read_columns(
-    control: &ControlConnection,
-    table: &TableName,
-    names: &Columns,
-) -> Result<Vec<ColumnLayout>, Fault> {
-    let sql = format!(
-        "SELECT attname, {} FROM pg_attribute \
-         WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
-        resolved_atttypid(),
-        table.oid()
-    );
-    let rows = control.rows(&format!("read the columns of {table}"), &sql).await?;
+/// Returns the columns in these rows of `pg_attribute`, which must include the required ones.
+fn required_columns(table: &TableName, names: &Columns, rows: &[SimpleQueryRow]) -> Result<Vec<ColumnLayout>, Fault> {
     let columns: Vec<ColumnLayout> = rows.iter().map(layout::column).collect();
     if columns.is_empty() {
         return Err(Fault::new(TABLE_MISSING, format!("table {table} does not exist")).hint(command("check")));
@@ -291,12 +332,19 @@ pub(super) fn assembler(
     table: &TableName,
     columns: Vec<ColumnLayout>,
 ) -> Result<Assembler, Fault> {
+    let mut assembler = begun_assembler(message_options)?;
+    set_layout(&mut assembler, table, columns).map(|()| assembler)
+}
+
+/// Returns an assembler that is in a dummy transaction, because it expects a replication stream.
+fn begun_assembler(message_options: MessageOptions) -> Result<Assembler, Fault> {
     // The rows have no commit time with which a due time could be compared.
     let outbox = message_options.outbox.without_due_times();
     let mut assembler = Assembler::new(&outbox, message_options.route, message_options.headers);
-    let layout = layout::table(Oid(0), table, columns);
-    // The assembler expects a replication stream, so send it a dummy transaction start and the table's columns.
     assembler.handle_change(SourceChange::Begin { commit_lsn: Lsn(1), commit_time: Timestamp(0), xid: Xid(0) }, 0)?;
-    assembler.handle_change(SourceChange::Layout(Box::new(layout)), 0)?;
     Ok(assembler)
+}
+
+fn set_layout(assembler: &mut Assembler, table: &TableName, columns: Vec<ColumnLayout>) -> Result<(), Fault> {
+    assembler.handle_change(SourceChange::Layout(Box::new(layout::table(Oid(0), table, columns))), 0).map(drop)
 }

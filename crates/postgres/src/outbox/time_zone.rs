@@ -4,9 +4,12 @@
 //! whereas many ORMs write UTC. Both agree only if the database's default zone is UTC. In any other database, the zone
 //! must be configured.
 
+use std::sync::Arc;
+
 use futures_util::future::BoxFuture;
+use tokio::sync::OnceCell;
 use waljet_fault::Fault;
-use waljet_pipeline::{ColumnZone, Columns, TimeZone};
+use waljet_pipeline::{ColumnZone, Columns, OutboxTable, TimeZone};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
@@ -22,7 +25,11 @@ pub(crate) const TIMESTAMPTZ: u32 = 1184;
 
 /// The columns that a table has, each with the object id of its type.
 #[derive(Debug, Default)]
-pub struct ColumnTypes(Vec<(String, u32)>);
+pub struct ColumnTypes {
+    columns: Vec<(String, u32)>,
+    /// The result of [`default_zone`], which costs a login. Tables that were read together share it.
+    default_zone: Arc<OnceCell<Option<TimeZone>>>,
+}
 
 impl ColumnTypes {
     /// Reads the catalog for each table. A table that does not exist has no columns.
@@ -44,7 +51,9 @@ impl ColumnTypes {
 
     /// Like [`read`](Self::read), on an open connection.
     pub(crate) async fn read_on(control: &ControlConnection, tables: Vec<&TableName>) -> Result<Vec<Self>, Fault> {
-        let mut all: Vec<Self> = std::iter::repeat_with(Self::default).take(tables.len()).collect();
+        let default_zone = Arc::default();
+        let empty = || Self { columns: Vec::new(), default_zone: Arc::clone(&default_zone) };
+        let mut all: Vec<Self> = std::iter::repeat_with(empty).take(tables.len()).collect();
         let sql = format!(
             "SELECT place - 1 AS index, attname, {} FROM {} listed \
              JOIN pg_attribute a ON attrelid = listed.oid AND attnum > 0 AND NOT attisdropped",
@@ -52,7 +61,7 @@ impl ColumnTypes {
             TableName::listed(tables)
         );
         for row in control.rows("read the columns of the outbox", &sql).await? {
-            if let Some(Self(columns)) = all.get_mut(parsed::<usize>(&row, "index")?) {
+            if let Some(Self { columns, .. }) = all.get_mut(parsed::<usize>(&row, "index")?) {
                 columns.push((text(&row, "attname").to_owned(), parsed(&row, "atttypid")?));
             }
         }
@@ -62,7 +71,7 @@ impl ColumnTypes {
     /// Returns the type of a column, if the table has that column.
     #[must_use]
     pub fn of(&self, column: &str) -> Option<u32> {
-        self.0.iter().find(|(name, _)| name == column).map(|(_, type_oid)| *type_oid)
+        self.columns.iter().find(|(name, _)| name == column).map(|(_, type_oid)| *type_oid)
     }
 
     /// Determines how the values of a column relate to instants.
@@ -81,7 +90,12 @@ impl ColumnTypes {
         }
         let zone = match configured {
             Some(zone) => Some(zone.clone()),
-            None => default_zone(connect).await?.filter(|zone| *zone == TimeZone::UTC),
+            None => self
+                .default_zone
+                .get_or_try_init(|| default_zone(connect))
+                .await?
+                .clone()
+                .filter(|zone| *zone == TimeZone::UTC),
         };
         Ok(zone.map_or(ColumnZone::Unknown, ColumnZone::Local))
     }
@@ -100,14 +114,31 @@ pub fn default_zone(connect: &ConnectOptions) -> BoxFuture<'_, Result<Option<Tim
     })
 }
 
-/// Checks that the relay can tell when the rows of a table are due.
-///
-/// # Errors
-///
-/// The column with the due time is no timestamp, its zone is unknown, or any fault of the connection.
-pub async fn check_due_time(connect: &ConnectOptions, table: &TableName, columns: &Columns) -> Result<(), Fault> {
+/// Returns a fault for each table for which the relay cannot tell when its rows are due.
+pub async fn due_time_faults(connect: &ConnectOptions, tables: &[(&OutboxTable, &TableName)]) -> Vec<Fault> {
+    let tables: Vec<_> = tables.iter().filter(|(table, _)| table.columns.not_before.is_some()).collect();
+    if tables.is_empty() {
+        return Vec::new();
+    }
+    let all = match ColumnTypes::read(connect, tables.iter().map(|(_, name)| *name).collect()).await {
+        Ok(all) => all,
+        Err(fault) => return vec![fault],
+    };
+    let mut faults = Vec::new();
+    for ((table, name), types) in tables.into_iter().zip(all) {
+        faults.extend(check_due_time(connect, name, &table.columns, &types).await.err());
+    }
+    faults
+}
+
+/// Fails if the column with the due time is no timestamp, or if its zone is unknown.
+async fn check_due_time(
+    connect: &ConnectOptions,
+    table: &TableName,
+    columns: &Columns,
+    types: &ColumnTypes,
+) -> Result<(), Fault> {
     let Some(column) = columns.not_before.as_deref() else { return Ok(()) };
-    let types = ColumnTypes::read(connect, vec![table]).await?.pop().unwrap_or_default();
     // The check of the table reports a missing column.
     if types.of(column).is_some_and(|type_oid| ![TIMESTAMP, TIMESTAMPTZ].contains(&type_oid)) {
         return Err(Fault::new(COLUMN_MISSING, format!("column {column:?} of {table} is not a timestamp"))

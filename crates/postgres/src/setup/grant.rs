@@ -398,9 +398,16 @@ impl fmt::Display for Grant {
 /// Returns the grants, with one for each sequence that the tables use now.
 async fn resolved(control: &ControlConnection, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
     let mut all = Grants::default();
+    let mut used = Vec::new();
+    for grant in grants {
+        if let GrantObject::Sequences(sequences) = &grant.object {
+            used.push(sequences);
+        }
+    }
+    let mut found = Sequences::to_grant(control, &used).await?.into_iter();
     for Grant { object, privileges } in grants {
-        if let GrantObject::Sequences(used) = object {
-            for name in used.to_grant(control).await? {
+        if let GrantObject::Sequences(_) = object {
+            for name in found.next().unwrap_or_default() {
                 all.add(GrantObject::Sequence(name), privileges);
             }
         } else {
@@ -556,14 +563,16 @@ async fn may_clean_up(
     cleans_up: CleansUp,
 ) -> Result<(), Fault> {
     let (control, name) = (connect.acquire().await?, format!("{}::name", quote_literal(role)));
-    for table in tables {
+    let sql = format!(
+        "SELECT pg_has_role({name}, relowner, 'USAGE') AS owns, pg_get_userbyid(relowner) AS owner, \
+         has_table_privilege({name}, oid, 'SELECT') AND has_table_privilege({name}, oid, 'DELETE') AS may_delete \
+         FROM pg_class WHERE oid = listed.oid"
+    );
+    let listed: Vec<_> = tables.iter().map(|table| (table, [])).collect();
+    for (table, rows) in
+        tables.iter().zip(control.rows_of_each("read the owner of the outbox", [], listed, &sql).await?)
+    {
         // Skip a missing table, which another check reports.
-        let sql = format!(
-            "SELECT pg_has_role({name}, relowner, 'USAGE') AS owns, pg_get_userbyid(relowner) AS owner \
-             FROM pg_class WHERE oid = {}",
-            table.oid()
-        );
-        let rows = control.rows(&format!("read the owner of {table}"), &sql).await?;
         let Some(row) = rows.first() else { continue };
         if cleans_up == CleansUp::Partitions {
             if !flag(row, "owns") {
@@ -578,7 +587,9 @@ async fn may_clean_up(
             continue;
         }
         let needed = Grant { object: GrantObject::Table(table.clone()), privileges: vec!["SELECT", "DELETE"] };
-        if let Some(missing) = needed.lacking(&control, &name).await? {
+        if !flag(row, "may_delete")
+            && let Some(missing) = needed.lacking(&control, &name).await?
+        {
             let what = format!("retention.mode is \"delete\", and role {role:?} lacks {missing}");
             return Err(Fault::new(PRIVILEGE, what).hint(missing.statement(connect.dbname(), role)));
         }

@@ -22,6 +22,7 @@ use crate::options::{Patterns, PolledTable, SourceOptions, SourceTable, TableNam
 use crate::setup::init_lock::acquire_init_lock;
 pub use crate::setup::init_lock::set_up_alone;
 use crate::setup::install::{StepOutcome, StepResult};
+use crate::setup::polling::conditions::Conditions;
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::{Membership, Published};
 use crate::setup::slot::{DEFAULT_CREATE_TIMEOUT, Failover};
@@ -319,6 +320,7 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)
     install::usable(&control, RELAY).await?;
     let (source, before) = (options.source(), Published::read(&control, &options.source()).await?);
     let created_if = |created| if created { StepOutcome::Created } else { StepOutcome::Existed };
+    let mut polled = Vec::new();
     for step in plan(options) {
         let outcome = match step.kind {
             StepKind::Schema(index) => create_schema(&control, &options.tables[index].name.schema, &step).await?,
@@ -334,7 +336,14 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)
             StepKind::Rounds if objects::is_migrated(&control).await? => StepOutcome::Existed,
             StepKind::Rounds => create(&control, &step).await?,
             StepKind::Polled(index) => {
-                created_if(objects::prepare_table(&control, &source.polled_tables()[index], options.index).await?)
+                // The earlier steps have created the missing tables.
+                if polled.is_empty() {
+                    polled = Conditions::read_all(&control, source.polled_tables(), None).await?;
+                }
+                match &polled[index] {
+                    Some(found) => created_if(objects::prepare_table(&control, found, options.index).await?),
+                    None => StepOutcome::Existed,
+                }
             }
             StepKind::FirstCheckpoint => {
                 let stored = control.value_as_owner("store the first checkpoint", &["checkpoint", "round"], &step.sql);

@@ -303,17 +303,6 @@ pub fn columns<'a>(connect: &'a ConnectOptions, table: &'a TableName) -> BoxFutu
     })
 }
 
-/// Reads the catalog for one table.
-pub(crate) async fn inspect(
-    control: &ControlConnection,
-    publication: &str,
-    table: &TableName,
-) -> Result<Membership, Fault> {
-    let context = format!("read publication {publication:?}");
-    let row = control.row(&context, &select(control.version, publication, std::slice::from_ref(table))).await?;
-    Ok(Membership::from_row(&row, table))
-}
-
 impl Membership {
     /// Reads the row of [`select`].
     pub(crate) fn from_row(row: &SimpleQueryRow, table: &TableName) -> Self {

@@ -13,6 +13,7 @@ mod decode;
 mod final_rows;
 mod in_progress;
 mod large_rows;
+mod last_sample;
 mod pacing;
 pub(crate) mod publication_watch;
 mod reader;
@@ -289,6 +290,7 @@ impl ReplicationSource {
             end: end_sender.clone(),
             ends: VecDeque::new(),
             unchanged_at: None,
+            last_sample: last_sample::LastSample::default(),
             child_table_tracker: child_table_tracker::ChildTableTracker::default(),
             slot_tracker: SlotTracker::new(self.options.heartbeat, Instant::now()),
             logged: FailureLog::default(),

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, hint};
-use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
+use waljet_pgoutput::Xid;
 use waljet_pipeline::restore::catch_up::TableSnapshot;
 use waljet_pipeline::{
     ChangeSource, ColumnZone, Confirmed, EventIds, Frame, Identity, Resume, SourceChange, Visible, constant,
@@ -37,7 +37,6 @@ use super::catch_up_lock::CatchUpLock;
 use super::replay::read_clock;
 use crate::connect::commands;
 use crate::connect::control_connection::ControlConnection;
-use crate::connect::control_connection::long_read::Cursor;
 use crate::connect::dial::ServerSocket;
 use crate::connect::identify::identify_with_end;
 use crate::connect::keepalives::ReadPattern;
@@ -222,7 +221,6 @@ pub struct TableSource {
     /// The session that has the rows.
     control: ControlConnection,
     rows: KeptRows,
-    current: Option<CurrentTable>,
     state: TableReadState,
     done: watch::Sender<bool>,
 }
@@ -231,12 +229,6 @@ impl std::fmt::Debug for TableSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TableSource").field("purpose", &self.purpose).field("at", &self.at).finish_non_exhaustive()
     }
-}
-
-/// The table that is being read.
-struct CurrentTable {
-    table: Oid,
-    cursor: Cursor,
 }
 
 /// The reason for reading the tables.
@@ -262,7 +254,7 @@ impl TableSource {
     /// Creates an unconnected source whose end position is `identity.wal_end`.
     fn new(purpose: ReadPurpose, identity: Identity, control: ControlConnection, rows: KeptRows) -> Self {
         let (at, done) = (identity.wal_end, watch::Sender::new(false));
-        Self { purpose, identity, at, control, rows, current: None, state: TableReadState::Unconnected, done }
+        Self { purpose, identity, at, control, rows, state: TableReadState::Unconnected, done }
     }
 
     /// Creates the slot and starts to read the tables with its snapshot.
@@ -363,26 +355,6 @@ impl TableSource {
             ReadPurpose::Replay => Fault::new(REPLAY_TABLE, format!("the replay stopped: {what}")),
         }
     }
-
-    /// Starts to read the next table. Returns `None` after the last one.
-    fn next_table(&mut self) -> Option<SourceChange> {
-        let (index, layout) = self.rows.remaining.pop_front()?;
-        self.current = Some(CurrentTable { table: layout.table, cursor: Cursor::new(index) });
-        Some(SourceChange::Layout(Box::new(layout)))
-    }
-
-    /// Reads the next row of the current table. Returns `None` after the last one.
-    async fn row(&mut self) -> Result<Option<SourceChange>, Fault> {
-        let Some(CurrentTable { table, cursor }) = &mut self.current else { return Ok(None) };
-        let table = *table;
-        let fetched = cursor.next(&self.control, "read the table").await;
-        let Some(row) = fetched.map_err(|fault| self.interrupted("reading the table failed").cause(fault))? else {
-            return Ok(None);
-        };
-        let read = |index| row.get(index).map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes()));
-        let row: Tuple = (0..row.len()).map(read).collect();
-        Ok(Some(SourceChange::Insert { table, row }))
-    }
 }
 
 impl ChangeSource for TableSource {
@@ -406,11 +378,9 @@ impl ChangeSource for TableSource {
                 Ok(self.frame(SourceChange::Begin { commit_lsn, commit_time, xid: Xid(0) }))
             }
             TableReadState::Rows => {
-                if let Some(row) = self.row().await? {
-                    return Ok(self.frame(row));
-                }
-                if let Some(layout) = self.next_table() {
-                    return Ok(self.frame(layout));
+                let next = self.rows.next(&self.control).await;
+                if let Some(change) = next.map_err(|fault| self.interrupted("reading the table failed").cause(fault))? {
+                    return Ok(self.frame(change));
                 }
                 // If this fails, the session has ended, and its cursors with it.
                 self.control.close_cursors("end the read").await.ok();

@@ -23,8 +23,8 @@ use waljet_pipeline::restore::catch_up::{KeptSlot, KnownId, Missing, RetainedRan
 use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, ReplaySelection, SurveyedEvent, Visible, survey};
 use waljet_postgres::slot::LONG_CREATE_TIMEOUT;
 use waljet_postgres::{
-    RowOptions, SharedControlConnection, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids,
-    repeated_id, reusable_ids, wait_for_writers,
+    RowOptions, RowSession, SharedControlConnection, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored,
+    may_reuse_xids, repeated_id, reusable_ids, wait_for_writers,
 };
 
 use super::backend::RecoveryServers;
@@ -56,11 +56,12 @@ struct DeadLetterId {
 impl<O> RecoveryServers<O> {
     /// Describes each outbox table, excluding the rows visible in `stored`.
     fn outbox_tables(&self, stored: Option<&Visible>) -> Vec<TableQuery<'_>> {
+        let session = RowSession::new(&self.config.source.connect);
         self.read_tables()
             .map(|(index, (table, name))| TableQuery {
                 index,
                 rows: RowOptions {
-                    connect: self.config.source.connect.clone(),
+                    session: session.clone(),
                     table: name.clone(),
                     id: table.columns.id.clone(),
                     created_at: table.columns.created_at.clone(),
@@ -258,11 +259,12 @@ impl<O> Rows for RecoveryServers<O> {
 
     /// Returns the event ids of all rows that are not visible in `stored`.
     async fn ids_in_tables(&self, stored: &Visible) -> Result<HashSet<IdDigest>, Fault> {
+        // A transaction that is still open may have written a row while the publication lacked the table. The slot will
+        // never send that row, so it has to be committed before the table is read.
+        let names: Vec<_> = self.read_tables().map(|(_, (_, name))| name).collect();
+        wait_for_writers(&self.config.source.connect, &names, LONG_CREATE_TIMEOUT).await?;
         let mut ids = HashSet::new();
         for TableQuery { rows, event_ids, filter, .. } in self.outbox_tables(Some(stored)) {
-            // A transaction that is still open may have written a row while the publication lacked the table. The slot
-            // will never send that row, so it has to be committed before the table is read.
-            wait_for_writers(&rows.connect, &rows.table, LONG_CREATE_TIMEOUT).await?;
             ids.extend(ids_not_stored(&rows, &event_ids, filter).await?);
         }
         Ok(ids)

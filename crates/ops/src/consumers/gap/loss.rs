@@ -21,7 +21,7 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::{AssemblerStep, DeadLetterState, IdDigest};
 use waljet_postgres::installation::Installation;
-use waljet_postgres::{RowTime, ScanOptions, ScannedRow, SqlSession, TableScan};
+use waljet_postgres::{OutboxScan, RowTime, ScanOptions, ScannedRow, SqlSession};
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::{RelayOptions, checkpoint};
 use waljet_stream::reader::Stream;
@@ -275,9 +275,9 @@ impl<'a> LossSearch<'a> {
             ..ScanOptions::default()
         };
         let mut rows = Vec::new();
-        for (table, name) in relay.tables() {
-            let mut scan =
-                TableScan::open(&relay.source, relay.message_options(), name, &table.columns, options).await?;
+        let mut tables = OutboxScan::open(&relay.source, relay.message_options(), options).await?;
+        for (_, name) in relay.tables() {
+            let mut scan = tables.next_table().await?;
             if scan.time() != RowTime::Exact {
                 let what = format!("outbox.columns.created_at does not refer to a timestamp column of {name}");
                 return Err(halt(CONSUMER, what));

@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream};
 use waljet_fault::Fault;
 
@@ -31,6 +31,9 @@ use crate::sql::quote_literal;
 const READ_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Each request needs this, also a `FETCH`: its time includes the wait for a slow reader.
 const NO_SERVER_TIMEOUTS: &str = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;";
+/// Each cursor keeps up to `work_mem` of its rows in memory, so more than a few get less of it.
+const FEW_CURSORS: usize = 4;
+const LESS_MEMORY: &str = "SET LOCAL work_mem = '1MB';";
 /// How often to look for sessions that wait for the read. A shorter read needs no second connection.
 const WATCH_INTERVAL: Duration = Duration::from_millis(400);
 /// The SQLSTATE of a cancelled statement.
@@ -110,28 +113,32 @@ impl ControlConnection {
             let LongRead { context, tables, first, queries, cursors } = read;
             self.is_private.fetch_or(!cursors.is_empty(), Ordering::Relaxed);
             self.note_begun();
-            let first = format!("{NO_SERVER_TIMEOUTS}{first}");
+            let memory = if cursors.len() > FEW_CURSORS { LESS_MEMORY } else { "" };
+            let first = format!("{NO_SERVER_TIMEOUTS}{memory}{first}");
             let first = self.local().map(|local| local.statements(REPEATABLE_READ, &first)).unwrap_or(first);
-            let begin = format!("BEGIN ISOLATION LEVEL {REPEATABLE_READ};{first}SELECT pg_backend_pid() AS pid");
+            // Behind a pooler, the session may have cursors of a reader that was killed.
+            let begin =
+                format!("BEGIN ISOLATION LEVEL {REPEATABLE_READ};{first}CLOSE ALL; SELECT pg_backend_pid() AS pid");
             self.set_in_transaction(true);
             let mut rows = self.run_standalone(context, &begin, READ_TIMEOUT).await?;
             let pid = rows.pop().and_then(|row| if_present(&row, "pid")?.parse().ok());
             let pid = pid.ok_or_else(|| error::protocol("it sent no process id"))?;
 
             let declare = |(index, query)| format!("DECLARE waljet_{index} NO SCROLL CURSOR WITH HOLD FOR {query}");
-            // Behind a pooler, the session may have cursors of a reader that was killed.
-            let mut statements = vec!["CLOSE ALL".to_owned()];
-            statements.extend(cursors.iter().enumerate().map(declare));
+            // A cursor keeps a copy of the whole request that has declared it, so only the last shares its request.
+            let mut requests: Vec<String> = cursors.iter().enumerate().map(declare).collect();
+            let mut statements = Vec::from_iter(requests.pop());
             statements.extend_from_slice(queries);
             // The queries have locked the tables by now, so no rewrite can follow this check.
-            statements.extend(tables.iter().map(|table| rewritten_query(table)));
+            statements.push(rewritten_query(tables));
             statements.push("COMMIT".to_owned());
             // A pooler gives the session to other clients unless a transaction is open. This one takes no lock.
             let keeping =
                 self.local().filter(|_| !cursors.is_empty()).map(|local| local.statements(READ_COMMITTED, ""));
             statements.extend(keeping.as_ref().map(|settings| format!("BEGIN;{settings}")));
+            requests.push(statements.join(";"));
 
-            let Some(found) = self.run_yielding(context, &statements.join(";"), pid).await? else {
+            let Some(found) = self.run_yielding(context, &requests, pid).await? else {
                 tracing::info!("a session is waiting for a lock on the outbox; starting again to {context} after it");
                 self.run_standalone(context, "ROLLBACK", RESPONSE_TIMEOUT).await?;
                 self.set_in_transaction(false);
@@ -149,24 +156,40 @@ impl ControlConnection {
         })
     }
 
-    /// Runs a request in the session `pid`. Returns `None` if it had to be cancelled.
-    async fn run_yielding(&self, context: &str, sql: &str, pid: i32) -> Result<Option<Vec<SimpleQueryRow>>, Fault> {
-        let mut request = pin!(self.run_standalone(context, sql, READ_TIMEOUT));
-        let (mut watcher, mut may_be_cancelled) = (None, false);
-        loop {
-            // The watcher runs only while this request is open, so it cannot cancel a later one.
-            match timeout(WATCH_INTERVAL, &mut request).await {
-                Ok(Err(fault)) if may_be_cancelled && ServerError::has_sqlstate(&fault, QUERY_CANCELED) => {
-                    return Ok(None);
-                }
-                Ok(result) => return result.map(Some),
-                Err(_) => match timeout(RESPONSE_TIMEOUT, self.cancel_if_blocking(&mut watcher, pid)).await {
-                    Ok(Ok(is_cancelled)) => may_be_cancelled |= is_cancelled,
-                    Ok(Err(fault)) => tracing::debug!(error = fault.summary(), "could not look for waiting sessions"),
-                    Err(_) => may_be_cancelled = true,
-                },
+    /// Runs requests in the session `pid`, and returns the rows of the last. Returns `None` if it had to give way.
+    async fn run_yielding(
+        &self,
+        context: &str,
+        requests: &[String],
+        pid: i32,
+    ) -> Result<Option<Vec<SimpleQueryRow>>, Fault> {
+        let (mut watcher, mut may_be_cancelled, mut rows) = (None, false, Vec::new());
+        let mut next_look = Instant::now() + WATCH_INTERVAL;
+        for sql in requests {
+            // The server ignores a cancellation between two requests.
+            if may_be_cancelled {
+                return Ok(None);
             }
+            let mut request = pin!(self.run_standalone(context, sql, READ_TIMEOUT));
+            rows = loop {
+                // The watcher runs only while this request is open, so it cannot cancel a later one.
+                match timeout_at(next_look, &mut request).await {
+                    Ok(Err(fault)) if may_be_cancelled && ServerError::has_sqlstate(&fault, QUERY_CANCELED) => {
+                        return Ok(None);
+                    }
+                    Ok(result) => break result?,
+                    Err(_) => match timeout(RESPONSE_TIMEOUT, self.cancel_if_blocking(&mut watcher, pid)).await {
+                        Ok(Ok(is_cancelled)) => may_be_cancelled |= is_cancelled,
+                        Ok(Err(fault)) => {
+                            tracing::debug!(error = fault.summary(), "could not look for waiting sessions")
+                        }
+                        Err(_) => may_be_cancelled = true,
+                    },
+                }
+                next_look = Instant::now() + WATCH_INTERVAL;
+            };
         }
+        Ok(Some(rows))
     }
 
     /// Cancels the statement of session `pid` if another session waits for it. `watcher` keeps the connection for that.
@@ -240,17 +263,18 @@ impl ControlConnection {
     }
 }
 
-/// Returns a query that has a row if the table was rewritten or replaced after the transaction's snapshot.
-fn rewritten_query(table: &TableName) -> String {
+/// Returns a query that has a row if one of the tables was rewritten or replaced after the transaction's snapshot.
+fn rewritten_query(tables: &[&TableName]) -> String {
     // Queries on the catalog see the snapshot, but `to_regclass` and `pg_relation_filenode` see the present. A
     // difference means that the name now belongs to another table, or that the table has a new file.
     format!(
-        "WITH RECURSIVE tree(oid) \
-         AS (SELECT {then} UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid) \
-         SELECT true AS rewritten WHERE {then} IS DISTINCT FROM to_regclass({now})::oid \
-         OR EXISTS (SELECT FROM tree JOIN pg_class c USING (oid) WHERE relfilenode <> pg_relation_filenode(c.oid))",
-        then = table.oid(),
-        now = quote_literal(&table.quoted()),
+        "WITH RECURSIVE listed AS {}, tree (oid) \
+         AS (SELECT oid FROM listed UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid) \
+         SELECT true AS rewritten \
+         WHERE EXISTS (SELECT FROM listed WHERE oid IS DISTINCT FROM to_regclass(format('%I.%I', schema, name))::oid) \
+         OR EXISTS (SELECT FROM tree \
+           WHERE (SELECT relfilenode FROM pg_class WHERE oid = tree.oid) <> pg_relation_filenode(tree.oid))",
+        TableName::listed(tables.iter().copied())
     )
 }
 

@@ -14,13 +14,16 @@ use super::RowOptions;
 use crate::connect::row::text;
 use crate::sql::{quote_ident, quote_literal};
 
+/// The system columns with the place of a row.
+pub(crate) const PHYSICAL_ORDER: &str = "tableoid, ctid";
+
 /// Returns what follows `ORDER BY`. Rows with the same value in the column, or without one, are in their physical
 /// order.
 pub(crate) fn order_by(column: Option<&str>, is_sequence: bool) -> String {
     match column.map(quote_ident) {
         Some(sequence) if is_sequence => sequence,
-        Some(time) => format!("{time}, tableoid, ctid"),
-        None => "tableoid, ctid".to_owned(),
+        Some(time) => format!("{time}, {PHYSICAL_ORDER}"),
+        None => PHYSICAL_ORDER.to_owned(),
     }
 }
 

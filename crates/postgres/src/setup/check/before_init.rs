@@ -76,9 +76,8 @@ async fn collect_faults(
     if polls {
         fault_of(server::version(&control)).map_or(Ok(()), Err)?;
     }
-    for table in source.polled_tables() {
-        faults.extend(Conditions::read(&control, table, None).await?.iter().flat_map(Conditions::before_init));
-    }
+    let polled = Conditions::read_all(&control, source.polled_tables(), None).await?;
+    faults.extend(polled.iter().flatten().flat_map(Conditions::before_init));
 
     // Each table, with whether it exists.
     let mut tables = Vec::new();
@@ -212,13 +211,11 @@ async fn missing_privileges(
         if !flag(&control.row("check who may create a publication", sql).await?, "may") {
             why.push("CREATE on the database".to_owned());
         }
-        for (table, _) in tables.iter().filter(|(_, exists)| *exists) {
-            let sql =
-                format!("SELECT pg_has_role(relowner, 'USAGE') AS owns FROM pg_class WHERE oid = {}", table.name.oid());
-            let rows = control.rows(&format!("read the owner of {}", table.name), &sql).await?;
-            if rows.first().is_some_and(|row| !flag(row, "owns")) {
-                why.push(format!("the ownership of table {}", table.name));
-            }
+        let listed: Vec<_> = tables.iter().map(|(table, _)| (&table.name, [])).collect();
+        let sql = "SELECT FROM pg_class WHERE oid = listed.oid AND NOT pg_has_role(relowner, 'USAGE')";
+        let foreign = control.rows_of_each("read the owner of the outbox", [], listed, sql).await?;
+        for ((table, _), _) in tables.iter().zip(foreign).filter(|(_, rows)| !rows.is_empty()) {
+            why.push(format!("the ownership of table {}", table.name));
         }
         if !why.is_empty() {
             denied.push(format!("publication {}", options.publication));

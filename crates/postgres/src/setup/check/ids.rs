@@ -12,8 +12,8 @@ use waljet_pipeline::error::SAME_ID;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, optional};
 use crate::error::PRIVILEGE;
-use crate::options::TableName;
-use crate::sql::{quote_ident, quote_literal};
+use crate::options::{SourceTable, TableName};
+use crate::sql::quote_ident;
 
 /// The properties of the id column in the catalog.
 #[derive(Clone, Debug, Default)]
@@ -36,16 +36,13 @@ struct Ids {
     leads: bool,
 }
 
-/// Checks that the id column is unique. JetStream deduplicates by id and stores only the first event, so events are
+/// Checks that the id column of each table is unique. JetStream deduplicates by id and stores only the first event, so events are
 /// lost if, for example, each tenant has its own numbers.
-pub(super) async fn check(
-    control: &ControlConnection,
-    table: &TableName,
-    column: &str,
-) -> Result<Option<Check>, Fault> {
-    let rows = control.rows(&format!("check that the ids of {table} are unique"), &select(table, column)).await?;
-    let Some(ids) = rows.first().map(Ids::from_row) else { return Ok(None) };
-    Ok(ids.check_unique(table, column))
+pub(super) async fn check(control: &ControlConnection, tables: &[SourceTable]) -> Result<Vec<Option<Check>>, Fault> {
+    let listed: Vec<_> = tables.iter().map(|table| (&table.name, [table.id()])).collect();
+    let all = control.rows_of_each("check that the ids of the outbox are unique", ["id"], listed, SELECT).await?;
+    let checks = tables.iter().zip(all);
+    Ok(checks.map(|(table, rows)| Ids::from_row(rows.first()?).check_unique(&table.name, table.id())).collect())
 }
 
 /// The name of the check that compares the ids of different tables.
@@ -88,42 +85,37 @@ pub(super) async fn check_distinct(
     Ok(None)
 }
 
-/// Returns the query for [`Ids::from_row`]. Its common table expressions are:
+/// The query for [`Ids::from_row`]. Its common table expressions are:
 ///
 /// - `id`: the id column, with its default expression (`made`).
 /// - `part`: the columns of the partition key.
 /// - `i`: each key column of each valid, non-partial unique index that contains the id.
 /// - `shared`: the one of those indexes with the fewest columns.
-fn select(table: &TableName, column: &str) -> String {
-    // For a domain, its base type counts. For a partitioned table, only an index that all partitions have counts.
-    format!(
-        "WITH id AS (SELECT a.attrelid, a.attnum, a.attidentity, \
-           coalesce(pg_get_expr(d.adbin, d.adrelid), '') AS made, \
-           (WITH RECURSIVE t AS (SELECT a.atttypid AS oid UNION SELECT typbasetype FROM pg_type \
-               JOIN t USING (oid) WHERE typbasetype <> 0) SELECT bool_or(oid = 'uuid'::regtype) FROM t) AS is_uuid \
-           FROM pg_attribute a LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum \
-           WHERE a.attrelid = {oid} AND a.attname = {column} AND NOT a.attisdropped), \
-         part AS (SELECT partrelid, partattrs::int2[] AS attrs FROM pg_partitioned_table WHERE partrelid = {oid}), \
-         i AS (SELECT i.indexrelid, k.attnum, k.place, i.indnkeyatts \
-           FROM pg_index i, id, unnest(i.indkey::int2[]) WITH ORDINALITY AS k (attnum, place) \
-           WHERE i.indrelid = id.attrelid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL \
-           AND k.place <= i.indnkeyatts AND id.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])), \
-         shared AS (SELECT i.indexrelid, string_agg(a.attname, ', ' ORDER BY i.place) AS names, \
-           string_agg(a.attname, ', ' ORDER BY i.place) FILTER (WHERE i.attnum <> id.attnum \
-             AND i.attnum <> ALL (coalesce(part.attrs, '{{}}'))) AS besides, \
-           bool_or(i.attnum = id.attnum AND i.place = 1) AS leads FROM id JOIN i ON true \
-           LEFT JOIN part ON true LEFT JOIN pg_attribute a ON a.attrelid = id.attrelid AND a.attnum = i.attnum \
-           GROUP BY i.indexrelid ORDER BY count(*), i.indexrelid LIMIT 1) \
-         SELECT id.is_uuid, id.attidentity <> '' OR id.made ~* 'uuid|ulid|nextval' AS made_unique, \
-         EXISTS (SELECT FROM i WHERE i.indnkeyatts = 1) AS own_index, \
-         pg_get_partkeydef(part.partrelid) AS partition_key, shared.names AS shared, shared.besides, shared.leads, \
-         (SELECT bool_and(a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) \
-           FROM pg_attribute a WHERE a.attrelid = part.partrelid AND a.attnum = ANY (part.attrs)) AS by_time \
-         FROM id LEFT JOIN part ON true LEFT JOIN shared ON true",
-        oid = table.oid(),
-        column = quote_literal(column),
-    )
-}
+///
+/// For a domain, its base type counts. For a partitioned table, only an index that all partitions have counts.
+const SELECT: &str = "WITH id AS (SELECT a.attrelid, a.attnum, a.attidentity, \
+      coalesce(pg_get_expr(d.adbin, d.adrelid), '') AS made, \
+      (WITH RECURSIVE t AS (SELECT a.atttypid AS oid UNION SELECT typbasetype FROM pg_type \
+          JOIN t USING (oid) WHERE typbasetype <> 0) SELECT bool_or(oid = 'uuid'::regtype) FROM t) AS is_uuid \
+      FROM pg_attribute a LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum \
+      WHERE a.attrelid = listed.oid AND a.attname = listed.id AND NOT a.attisdropped), \
+    part AS (SELECT partrelid, partattrs::int2[] AS attrs FROM pg_partitioned_table WHERE partrelid = listed.oid), \
+    i AS (SELECT i.indexrelid, k.attnum, k.place, i.indnkeyatts \
+      FROM pg_index i, id, unnest(i.indkey::int2[]) WITH ORDINALITY AS k (attnum, place) \
+      WHERE i.indrelid = id.attrelid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL \
+      AND k.place <= i.indnkeyatts AND id.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])), \
+    shared AS (SELECT i.indexrelid, string_agg(a.attname, ', ' ORDER BY i.place) AS names, \
+      string_agg(a.attname, ', ' ORDER BY i.place) FILTER (WHERE i.attnum <> id.attnum \
+        AND i.attnum <> ALL (coalesce(part.attrs, '{}'))) AS besides, \
+      bool_or(i.attnum = id.attnum AND i.place = 1) AS leads FROM id JOIN i ON true \
+      LEFT JOIN part ON true LEFT JOIN pg_attribute a ON a.attrelid = id.attrelid AND a.attnum = i.attnum \
+      GROUP BY i.indexrelid ORDER BY count(*), i.indexrelid LIMIT 1) \
+    SELECT id.is_uuid, id.attidentity <> '' OR id.made ~* 'uuid|ulid|nextval' AS made_unique, \
+    EXISTS (SELECT FROM i WHERE i.indnkeyatts = 1) AS own_index, \
+    pg_get_partkeydef(part.partrelid) AS partition_key, shared.names AS shared, shared.besides, shared.leads, \
+    (SELECT bool_and(a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) \
+      FROM pg_attribute a WHERE a.attrelid = part.partrelid AND a.attnum = ANY (part.attrs)) AS by_time \
+    FROM id LEFT JOIN part ON true LEFT JOIN shared ON true";
 
 impl Ids {
     fn from_row(row: &SimpleQueryRow) -> Self {

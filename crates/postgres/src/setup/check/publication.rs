@@ -6,10 +6,9 @@ use waljet_fault::{Check, Fault, Remedy, hint};
 
 use super::published_operations;
 use crate::connect::control_connection::ControlConnection;
-use crate::connect::row::flag;
 use crate::options::{SourceOptions, SourceTable};
 use crate::setup::publication::{Membership, Published};
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::quote_ident;
 
 pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let published = Published::read(control, options).await?;
@@ -22,8 +21,11 @@ pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) 
         return Ok(vec![Check::good(name, format!("exists, {purpose}"))]);
     }
     let mut checks = Vec::new();
-    for (state, table) in published.of(options) {
-        checks.extend(check_table(control, options, &name, state, table).await?);
+    let sql = "SELECT FROM pg_class c WHERE oid = listed.oid \
+               AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')";
+    let readable = control.rows_of_each("read the role's privileges", [], options.each_table(), sql).await?;
+    for ((state, table), readable) in published.of(options).zip(readable) {
+        checks.extend(check_table(options, &name, state, table, !readable.is_empty()));
     }
     // Collect the tables that are sent. `also`, the operations besides inserts, is the same for all of them.
     let (publication, mut also, mut sent) = (&options.publication, "", Vec::new());
@@ -39,28 +41,23 @@ pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) 
 }
 
 /// Checks one table. `name` is the name of the checks.
-async fn check_table(
-    control: &ControlConnection,
+fn check_table(
     options: &SourceOptions,
     name: &str,
     state: &Membership,
     table: &SourceTable,
-) -> Result<Vec<Check>, Fault> {
+    may_read: bool,
+) -> Vec<Check> {
     let publication = &options.publication;
     let fault = state.fault(publication, &table.name).or_else(|| state.columns_fault(publication, table));
     let table = &table.name;
     if let Some(fault) = fault {
         // A missing table was already reported.
         let is_reported = state.table_fault(table).is_some();
-        return Ok(if is_reported { Vec::new() } else { vec![Check::fault(name, fault)] });
+        return if is_reported { Vec::new() } else { vec![Check::fault(name, fault)] };
     }
     let mut checks = vec![Check::good(name, format!("sends inserts into {table}"))];
-    let may_read = format!(
-        "SELECT has_schema_privilege({}, 'USAGE') AND has_table_privilege({}, 'SELECT') AS may",
-        quote_literal(&table.schema),
-        table.oid()
-    );
-    if !flag(&control.row("read the role's privileges", &may_read).await?, "may") {
+    if !may_read {
         let role = options.connect.user();
         checks.push(
             Check::warning(
@@ -96,5 +93,5 @@ async fn check_table(
             state.without_limits(publication, table),
         ));
     }
-    Ok(checks)
+    checks
 }

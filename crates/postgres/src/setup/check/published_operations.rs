@@ -58,11 +58,10 @@ pub(super) async fn check(
     published: &[&SourceTable],
     also: &str,
 ) -> Result<Vec<Check>, Fault> {
-    let mut tables = Vec::new();
-    for table in published {
-        let row = control.row(&format!("see how changes of {} are published", table.name), &select(table)).await?;
-        tables.push(PublishedTable::from_row(&row, table));
-    }
+    let listed: Vec<_> = published.iter().map(|table| (&table.name, [table.id()])).collect();
+    let all = control.rows_of_each("see how changes of the outbox are published", ["id"], listed, SELECT).await?;
+    let tables: Vec<PublishedTable> =
+        all.iter().flatten().zip(published).map(|(row, table)| PublishedTable::from_row(row, table)).collect();
     let schemas = if control.version >= FIRST_VERSION_WITH_SCHEMAS {
         "OR EXISTS (SELECT FROM pg_publication_namespace n WHERE n.pnpubid = p.oid)"
     } else {
@@ -93,36 +92,31 @@ pub(super) async fn check(
     Ok(checks)
 }
 
-/// Returns the query whose row [`PublishedTable::from_row`] reads.
+/// The query whose row [`PublishedTable::from_row`] reads.
 ///
 /// `t` is the table, and `part` and `keys` are the columns of its partition key. `held` has a row for the table and for
 /// each partition: whether it has a replica identity (`identified`), and whether that includes the event id (`by_id`).
-fn select(table: &SourceTable) -> String {
-    // For a partitioned table, the partitions decide, because they hold the rows. If there are none yet, the parent
-    // shows what the first one will be like.
-    format!(
-        "WITH t AS (SELECT {oid} AS oid), \
-         part AS (SELECT partrelid, partattrs::int2[] AS attrs FROM pg_partitioned_table, t WHERE partrelid = t.oid), \
-         held AS (SELECT c.relkind, c.relreplident = 'f' OR i.indexrelid IS NOT NULL AS identified, \
-           c.relreplident = 'f' OR coalesce(a.attnum = ANY (i.indkey::int2[]), false) AS by_id \
-           FROM t JOIN pg_class c \
-           ON c.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_tree(t.oid::regclass)) || t.oid) \
-           LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisvalid AND i.indimmediate \
-           AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident ELSE false END \
-           LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = {id}), \
-         keys AS (SELECT a.attname, a.atttypid FROM part \
-           JOIN pg_attribute a ON a.attrelid = part.partrelid AND a.attnum = ANY (part.attrs)) \
-         SELECT coalesce(bool_and(identified) FILTER (WHERE relkind = 'r'), bool_and(identified)) AS identified, \
-         coalesce(bool_and(by_id) FILTER (WHERE relkind = 'r'), bool_and(by_id)) AS by_id, \
-         EXISTS (SELECT FROM t JOIN pg_index i ON i.indrelid = t.oid AND i.indisprimary) AS has_key, \
-         (SELECT pg_get_partkeydef(partrelid) FROM part) AS partition_key, \
-         (SELECT bool_and(atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) FROM keys) \
-         AS by_time, (SELECT 0 <> ALL (attrs) FROM part) AS by_columns, \
-         (SELECT string_agg(quote_ident(attname), E'\\x1f') FROM keys WHERE attname <> {id}) AS key_columns FROM held",
-        oid = table.name.oid(),
-        id = quote_literal(table.columns.first().map_or("", String::as_str)),
-    )
-}
+///
+/// For a partitioned table, the partitions decide, because they hold the rows. If there are none yet, the parent shows
+/// what the first one will be like.
+const SELECT: &str = "WITH t AS (SELECT listed.oid), \
+    part AS (SELECT partrelid, partattrs::int2[] AS attrs FROM pg_partitioned_table, t WHERE partrelid = t.oid), \
+    held AS (SELECT c.relkind, c.relreplident = 'f' OR i.indexrelid IS NOT NULL AS identified, \
+      c.relreplident = 'f' OR coalesce(a.attnum = ANY (i.indkey::int2[]), false) AS by_id \
+      FROM t JOIN pg_class c \
+      ON c.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_tree(t.oid::regclass)) || t.oid) \
+      LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisvalid AND i.indimmediate \
+      AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident ELSE false END \
+      LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = listed.id), \
+    keys AS (SELECT a.attname, a.atttypid FROM part \
+      JOIN pg_attribute a ON a.attrelid = part.partrelid AND a.attnum = ANY (part.attrs)) \
+    SELECT coalesce(bool_and(identified) FILTER (WHERE relkind = 'r'), bool_and(identified)) AS identified, \
+    coalesce(bool_and(by_id) FILTER (WHERE relkind = 'r'), bool_and(by_id)) AS by_id, \
+    EXISTS (SELECT FROM t JOIN pg_index i ON i.indrelid = t.oid AND i.indisprimary) AS has_key, \
+    (SELECT pg_get_partkeydef(partrelid) FROM part) AS partition_key, \
+    (SELECT bool_and(atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) FROM keys) \
+    AS by_time, (SELECT 0 <> ALL (attrs) FROM part) AS by_columns, \
+    (SELECT string_agg(quote_ident(attname), E'\\x1f') FROM keys WHERE attname <> listed.id) AS key_columns FROM held";
 
 impl PublishedTable {
     fn from_row(row: &SimpleQueryRow, table: &SourceTable) -> Self {

@@ -13,7 +13,7 @@ use waljet_fault::{Check, Fault, Finding, Remedy, hint};
 
 use super::ids;
 use crate::connect::control_connection::ControlConnection;
-use crate::connect::row::{flag, text};
+use crate::connect::row::text;
 use crate::error::{COLUMN_MISSING, COLUMN_UNPUBLISHED, TABLE_KIND};
 use crate::options::{Messages, SourceOptions, SourceTable, TableName};
 use crate::setup::publication::{Membership, Published};
@@ -21,30 +21,38 @@ use crate::setup::publication::{Membership, Published};
 /// The first version whose publications can send generated columns.
 pub(super) const GENERATED_SENT: u32 = 180_000;
 
+/// The name of the checks of the columns.
+const COLUMNS: &str = "columns";
+
 const CORRECT_COLUMNS: &str = "correct [outbox.columns] as waljet check proposes, or choose another outbox.preset";
 
 pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let mut checks = Vec::new();
     let published = Published::read(control, options).await?;
-    for (state, table) in published.of(options) {
+    let (hypertables, all_columns) = (hypertables(control, options).await?, read_columns(control, options).await?);
+    let mut id_checks = ids::check(control, &options.tables).await?;
+    for (index, (state, table)) in published.of(options).enumerate() {
         let name = format!("table {}", table.name);
         if let Some(fault) = state.table_fault(&table.name) {
             checks.push(Check::fault(name, fault));
             continue;
         }
-        if let Some(fault) = hypertable(control, &table.name).await? {
-            checks.push(Check::fault(name, fault));
+        if !hypertables[index].is_empty() {
+            checks.push(Check::fault(name, hypertable_fault(&table.name)));
             continue;
         }
         let partitioned = state.kind == Some('p');
         checks.push(Check::good(&name, if partitioned { "partitioned table" } else { "table" }));
-        checks.extend(columns(control, options, table, state).await?);
+        match columns(control, options, (table, state), &all_columns[index]) {
+            Ok(found) => checks.extend(found.into_iter().chain(id_checks[index].take())),
+            Err(fault) => checks.push(Check::fault(COLUMNS, fault)),
+        }
     }
-    let plain: Vec<&SourceTable> = options.tables.iter().filter(|table| table.plain_ids).collect();
+    let plain: Vec<_> = options.tables.iter().zip(&all_columns).filter(|(table, _)| table.plain_ids).collect();
     if plain.len() > 1 {
         let mut numbered = Vec::new();
-        for SourceTable { name, columns, .. } in plain {
-            let (rows, id) = (read_columns(control, name).await?, columns.first().map_or("", String::as_str));
+        for (table, rows) in plain {
+            let (name, id) = (&table.name, table.id());
             if rows.iter().any(|row| text(row, "name") == id && is_number(text(row, "type"))) {
                 numbered.push((name, id));
             }
@@ -78,20 +86,16 @@ async fn unknown_columns(control: &ControlConnection, options: &SourceOptions) -
     Ok(unknown.into_iter().map(warning).collect())
 }
 
-/// Returns the fault for a hypertable of TimescaleDB. Its rows are in other tables (chunks), and are sent under their
-/// names.
-async fn hypertable(control: &ControlConnection, table: &TableName) -> Result<Option<Fault>, Fault> {
-    let sql = format!(
-        "SELECT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = {} AND tgname = 'ts_insert_blocker') AS found",
-        table.oid()
-    );
-    let found = flag(&control.row(&format!("look for triggers of {table}"), &sql).await?, "found");
-    let fault = || {
-        let what =
-            format!("{table} is a hypertable: its rows are in chunks, which are separate tables and not published");
-        Fault::new(TABLE_KIND, what).hint("use an ordinary or a partitioned table for the outbox")
-    };
-    Ok(found.then(fault))
+/// Returns a row for each table that is a hypertable of TimescaleDB.
+async fn hypertables(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Vec<SimpleQueryRow>>, Fault> {
+    let sql = "SELECT FROM pg_trigger WHERE tgrelid = listed.oid AND tgname = 'ts_insert_blocker'";
+    control.rows_of_each("look for triggers of the outbox", [], options.each_table(), sql).await
+}
+
+/// The rows of a hypertable are in other tables (chunks), and are sent under their names.
+fn hypertable_fault(table: &TableName) -> Fault {
+    let what = format!("{table} is a hypertable: its rows are in chunks, which are separate tables and not published");
+    Fault::new(TABLE_KIND, what).hint("use an ordinary or a partitioned table for the outbox")
 }
 
 /// Returns a fault for each outbox table that exists, but lacks a configured column. The role needs no privilege.
@@ -102,8 +106,7 @@ async fn hypertable(control: &ControlConnection, table: &TableName) -> Result<Op
 pub fn missing_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Vec<Fault>, Fault>> {
     Box::pin(async move {
         let (control, mut faults) = (options.connect.acquire().await?, Vec::new());
-        for table in &options.tables {
-            let rows = read_columns(&control, &table.name).await?;
+        for (table, rows) in options.tables.iter().zip(read_columns(&control, options).await?) {
             faults.extend(missing_column_fault(&table.name, &table.columns, &rows).filter(|_| !rows.is_empty()));
         }
         control.keep_open();
@@ -111,13 +114,10 @@ pub fn missing_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Vec<Faul
     })
 }
 
-async fn read_columns(control: &ControlConnection, table: &TableName) -> Result<Vec<SimpleQueryRow>, Fault> {
-    let sql = format!(
-        "SELECT a.attname AS name, a.attgenerated AS generated, a.atttypid::regtype::text AS type \
-         FROM pg_attribute a WHERE a.attrelid = {} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
-        table.oid()
-    );
-    control.rows(&format!("read the columns of {table}"), &sql).await
+async fn read_columns(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Vec<SimpleQueryRow>>, Fault> {
+    let sql = "SELECT a.attname AS name, a.attgenerated AS generated, a.atttypid::regtype::text AS type \
+               FROM pg_attribute a WHERE a.attrelid = listed.oid AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
+    control.rows_of_each("read the columns of the outbox", [], options.each_table(), sql).await
 }
 
 fn missing_column_fault(table: &TableName, wanted: &[String], rows: &[SimpleQueryRow]) -> Option<Fault> {
@@ -130,18 +130,16 @@ fn missing_column_fault(table: &TableName, wanted: &[String], rows: &[SimpleQuer
 }
 
 /// Checks the columns of one table. A mapped column that is missing or cannot be sent ends the check with a fault.
-async fn columns(
+fn columns(
     control: &ControlConnection,
     options: &SourceOptions,
-    table: &SourceTable,
-    state: &Membership,
+    (table, state): (&SourceTable, &Membership),
+    rows: &[SimpleQueryRow],
 ) -> Result<Vec<Check>, Fault> {
-    const NAME: &str = "columns";
     let SourceTable { name: table, columns: wanted, assumed, further, plain_ids } = table;
-    let rows = read_columns(control, table).await?;
     let find = |column: &String| rows.iter().find(|row| text(row, "name") == column);
-    if let Some(fault) = missing_column_fault(table, wanted, &rows) {
-        return Ok(vec![Check::fault(NAME, fault)]);
+    if let Some(fault) = missing_column_fault(table, wanted, rows) {
+        return Err(fault);
     }
     let (existing, absent): (Vec<&String>, Vec<&String>) = assumed.iter().partition(|column| find(column).is_some());
     // The catalog rows of the mapped columns.
@@ -149,7 +147,7 @@ async fn columns(
     let is_sent =
         |row: &SimpleQueryRow| options.polled.is_some() || !state.omitted.iter().any(|name| name == text(row, "name"));
     if let Some(row) = mapped().find(|row| !text(row, "generated").is_empty() && !is_sent(row)) {
-        return Ok(vec![generated(control, options, table, row)]);
+        return Err(generated(control, options, table, row));
     }
     if let Some(row) = mapped().find(|row| matches!(text(row, "type"), "oid" | "lo")) {
         let message = format!(
@@ -157,15 +155,15 @@ async fn columns(
             text(row, "name")
         );
         let fault = Fault::new(COLUMN_UNPUBLISHED, message);
-        return Ok(vec![Check::fault(NAME, fault.hint("store the content in a bytea or jsonb column"))]);
+        return Err(fault.hint("store the content in a bytea or jsonb column"));
     }
-    let mut checks = vec![Check::good(NAME, format!("{} mapped, all exist", wanted.len() + existing.len()))];
+    let mut checks = vec![Check::good(COLUMNS, format!("{} mapped, all exist", wanted.len() + existing.len()))];
     if !absent.is_empty() {
         let names = absent.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
         let what =
             format!("{table} has no {names}, which the preset uses: its events are published without these values");
         checks.push(Check::warning(
-            NAME,
+            COLUMNS,
             what,
             "set the names of these columns in [outbox.columns], or set them to \"\" there",
         ));
@@ -176,7 +174,11 @@ async fn columns(
              value in a backfill, a repair or a replay from the table",
             text(row, "name")
         );
-        checks.push(Check::warning(NAME, what, "use a column that is neither generated nor left out of a column list"));
+        checks.push(Check::warning(
+            COLUMNS,
+            what,
+            "use a column that is neither generated nor left out of a column list",
+        ));
     }
     // The first wanted column is the event id. `plain_ids` means that the relay adds no prefix to it.
     if let Some(row) = wanted.first().and_then(find).filter(|row| *plain_ids && is_number(text(row, "type"))) {
@@ -188,9 +190,6 @@ async fn columns(
         );
         checks.push(Check::warning("id", message, "set outbox.id_prefix, or use uuid for the ids"));
     }
-    if let Some(id) = wanted.first() {
-        checks.extend(ids::check(control, table, id).await?);
-    }
     Ok(checks)
 }
 
@@ -198,8 +197,8 @@ fn is_number(column_type: &str) -> bool {
     matches!(column_type, "smallint" | "integer" | "bigint")
 }
 
-/// Returns the failed check for a generated column that the publication does not send.
-fn generated(control: &ControlConnection, options: &SourceOptions, table: &TableName, row: &SimpleQueryRow) -> Check {
+/// Returns the fault for a generated column that the publication does not send.
+fn generated(control: &ControlConnection, options: &SourceOptions, table: &TableName, row: &SimpleQueryRow) -> Fault {
     let column = text(row, "name");
     let message = format!("column {column:?} of {table} is generated; the publication does not send generated columns");
     let hint = if control.version >= GENERATED_SENT && text(row, "generated") == "s" {
@@ -213,5 +212,5 @@ fn generated(control: &ControlConnection, options: &SourceOptions, table: &Table
     } else {
         "use an ordinary column, which a trigger can fill".into()
     };
-    Check::fault("columns", Fault::new(COLUMN_UNPUBLISHED, message).hint(hint))
+    Fault::new(COLUMN_UNPUBLISHED, message).hint(hint)
 }

@@ -24,17 +24,22 @@ impl Sequences {
         table
     }
 
-    /// Returns the sequences on which to grant privileges, or none if the table does not exist. A relay can work
-    /// without reading its column's sequence, so that sequence is left out if the connected role may not grant access.
-    pub(super) async fn to_grant(&self, control: &ControlConnection) -> Result<Vec<TableName>, Fault> {
+    /// Returns for each entry the sequences on which to grant privileges, or none if its table does not exist. A relay
+    /// can work without reading its column's sequence, so that is left out if the connected role may not grant access.
+    pub(super) async fn to_grant(control: &ControlConnection, all: &[&Self]) -> Result<Vec<Vec<TableName>>, Fault> {
         // `OFFSET 0` is an optimization fence: it keeps the condition from being applied to relations other than
         // sequences.
-        let mut sql = format!("SELECT * FROM ({} OFFSET 0) used", self.query());
-        if matches!(self, Self::OfColumn(..)) {
-            sql.push_str(" WHERE has_sequence_privilege(oid, 'SELECT WITH GRANT OPTION')");
+        let sql = format!(
+            "SELECT * FROM ({} OFFSET 0) used WHERE listed.own = '' OR has_sequence_privilege(oid, 'SELECT WITH GRANT OPTION')",
+            select("listed.oid", "(attname = listed.own OR listed.own = '' AND attidentity = '')")
+        );
+        let mut listed = Vec::new();
+        for used in all {
+            listed.push((used.table(), [if let Self::OfColumn(_, column) = used { column.as_str() } else { "" }]));
         }
-        let rows = control.rows(&format!("look for the sequences of {}", self.table()), &sql).await?;
-        Ok(rows.iter().map(|row| TableName::new(text(row, "nspname"), text(row, "relname"))).collect())
+        let all = control.rows_of_each("look for the sequences of a table", ["own"], listed, &sql).await?;
+        let name = |row| TableName::new(text(row, "nspname"), text(row, "relname"));
+        Ok(all.iter().map(|rows| rows.iter().map(name).collect()).collect())
     }
 
     /// Returns a statement that finds the sequences itself, because `waljet init --print` does not connect.
@@ -52,23 +57,27 @@ END",
         format!("DO {};", dollar_quoted(&body))
     }
 
-    /// Returns the query for `nspname`, `relname` and `oid` of each sequence. `pg_depend` links a sequence either to a
-    /// column's default (the first branch of the union), or to an identity column itself (the second).
+    /// Returns the query for `nspname`, `relname` and `oid` of each sequence.
     pub(crate) fn query(&self) -> String {
         let wanted = match self {
             Self::InDefaults(_) => "attidentity = ''".to_owned(),
             Self::OfColumn(_, column) => format!("attname = {}", quote_literal(column)),
         };
-        format!(
-            "SELECT DISTINCT n.nspname, s.relname, s.oid FROM pg_attribute, LATERAL (
+        select(&self.table().oid(), &wanted)
+    }
+}
+
+/// Returns the query for the sequences of the `wanted` columns of the table with this OID. `pg_depend` links a sequence
+/// either to a column's default (the first branch of the union), or to an identity column itself (the second).
+fn select(oid: &str, wanted: &str) -> String {
+    format!(
+        "SELECT DISTINCT n.nspname, s.relname, s.oid FROM pg_attribute, LATERAL (
             SELECT refobjid FROM pg_attrdef a JOIN pg_depend ON classid = 'pg_attrdef'::regclass AND objid = a.oid
             WHERE adrelid = attrelid AND adnum = attnum AND refclassid = 'pg_class'::regclass
             UNION SELECT objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = attrelid
                 AND refobjsubid = attnum AND classid = 'pg_class'::regclass AND deptype = 'i') drawn (oid)
         JOIN pg_class s ON s.oid = drawn.oid AND s.relkind = 'S' JOIN pg_namespace n ON n.oid = s.relnamespace
-        WHERE attrelid = {}
-        AND {wanted} ORDER BY 1, 2",
-            self.table().oid()
-        )
-    }
+        WHERE attrelid = {oid}
+        AND {wanted} ORDER BY 1, 2"
+    )
 }

@@ -5,7 +5,7 @@
 //! - An `xid8` column has the inserting transaction. A trigger enforces that.
 //! - A sequence column has the order of the inserts, so its sequence must ascend and have no cache.
 //!
-//! One catalog query reads all facts about a table, and each method interprets some of its columns.
+//! One catalog query reads the facts about all tables, and each method interprets some of its columns.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -33,12 +33,10 @@ pub(crate) fn check_all<'a>(
 ) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
     Box::pin(async move {
         let mut checks = Vec::new();
-        for table in tables {
-            let Some(found) = Conditions::read(control, table, role).await? else { continue };
+        for found in Conditions::read_all(control, tables, role).await?.into_iter().flatten() {
             checks.extend(found.checks());
-            if let Some(sequence) = found.sequence() {
+            if let Some(column) = &found.sequence {
                 let may_read = found.has_index() && found.read_access_fault().is_none();
-                let column = SequenceColumn::read(control, table, sequence).await?;
                 checks.extend(Box::pin(column.check_order(control, may_read)).await?);
             }
             checks.extend(found.moves());
@@ -50,20 +48,38 @@ pub(crate) fn check_all<'a>(
 
 /// What the catalog says about a table.
 pub(crate) struct Conditions<'a> {
-    table: &'a PolledTable,
+    pub(super) table: &'a PolledTable,
     row: SimpleQueryRow,
+    /// The sequence column, if it is usable.
+    pub(super) sequence: Option<SequenceColumn<'a>>,
 }
 
 impl<'a> Conditions<'a> {
-    /// Returns `None` if the table does not exist.
-    pub(crate) async fn read(
+    /// Returns an entry for each table, which is `None` if the table does not exist.
+    pub(crate) async fn read_all(
         control: &ControlConnection,
-        table: &'a PolledTable,
+        tables: &'a [PolledTable],
         role: Option<&str>,
-    ) -> Result<Option<Self>, Fault> {
-        let rows =
-            control.repeated(&format!("check that {} can be polled", table.name), "", &[&select(table, role)]).await?;
-        Ok(rows.into_iter().next().map(|row| Self { table, row }))
+    ) -> Result<Vec<Option<Self>>, Fault> {
+        let listed: Vec<_> = tables.iter().map(|table| (&table.name, [&*table.xid, &*table.sequence])).collect();
+        let context = "check that the outbox can be polled";
+        let rows = control.rows_of_each(context, ["xid", "sequence"], listed, &select(role)).await?;
+        let mut all = Vec::new();
+        for (table, rows) in tables.iter().zip(rows) {
+            all.push(rows.into_iter().next().map(|row| Self { table, row, sequence: None }));
+        }
+        let usable: Vec<&mut Self> = all.iter_mut().flatten().filter(|found| flag(&found.row, "ascends")).collect();
+        let sequences: Vec<_> = usable.iter().map(|found| (found.table, text(&found.row, "sequence_oid"))).collect();
+        let columns = SequenceColumn::read_all(control, &sequences).await?;
+        for (found, column) in usable.into_iter().zip(columns) {
+            found.sequence = column;
+        }
+        Ok(all)
+    }
+
+    /// Returns whether the table has partitions or child tables.
+    pub(super) fn has_children(&self) -> bool {
+        flag(&self.row, "has_children")
     }
 
     pub(crate) fn has_index(&self) -> bool {
@@ -73,11 +89,6 @@ impl<'a> Conditions<'a> {
     /// Returns whether the connected role may alter the table.
     pub(super) fn is_owned(&self) -> bool {
         flag(&self.row, "owns")
-    }
-
-    /// Returns the sequence of a usable sequence column, as SQL.
-    pub(super) fn sequence(&self) -> Option<&str> {
-        flag(&self.row, "ascends").then(|| text(&self.row, "sequence"))
     }
 
     /// Returns a table or partition without a working trigger, as SQL.
@@ -92,8 +103,14 @@ impl<'a> Conditions<'a> {
     }
 
     /// Returns whether the table has its index, its trigger, and a sequence without cache.
-    pub(super) fn is_ready(&self) -> bool {
+    fn is_ready(&self) -> bool {
         self.has_index() && self.without_trigger().is_none() && self.uncache().is_none()
+    }
+
+    /// Returns whether `waljet init` would neither change nor reject the table.
+    pub(crate) fn is_prepared(&self) -> bool {
+        let has_order = self.sequence.as_ref().is_some_and(|column| !column.lacks_trigger());
+        has_order && self.is_ready() && self.before_init().is_empty()
     }
 
     /// Returns the faults that `waljet init` cannot fix.
@@ -253,11 +270,10 @@ impl<'a> Conditions<'a> {
 /// - `unguarded`: the topmost table in `part` that lacks the trigger for the `xid8` column.
 /// - `ascends`: the sequence column is a non-null integer, from an ascending sequence without `CYCLE`.
 /// - `deleters` and `revoke`: the other roles that may delete rows, and the statements that revoke their privilege.
-fn select(table: &PolledTable, role: Option<&str>) -> String {
-    let (xid, sequence) = (quote_literal(&table.xid), quote_literal(&table.sequence));
+fn select(role: Option<&str>) -> String {
     let role = role.map_or_else(|| "current_user".to_owned(), |role| format!("{}::name", quote_literal(role)));
     format!(
-        "WITH RECURSIVE tree AS (SELECT {oid} AS oid, 0 AS level \
+        "WITH RECURSIVE tree AS (SELECT listed.oid, 0 AS level \
            UNION SELECT inhrelid, level + 1 FROM pg_inherits JOIN tree ON inhparent = oid), \
          part AS (SELECT oid, level, relkind, relpersistence, coalesce(relacl, acldefault('r', relowner)) AS acl, \
            format('%s.%I', relnamespace::regnamespace, relname) AS name FROM tree JOIN pg_class USING (oid)), \
@@ -274,23 +290,23 @@ fn select(table: &PolledTable, role: Option<&str>) -> String {
            AND indpred IS NULL AND pg_index_column_has_property(indexrelid, 1, 'orderable')) AS indexed, \
          (SELECT name FROM part \
            WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = part.oid AND tgname = '{TRIGGER}' \
-             AND tgenabled = 'A' AND tgargs = convert_to({xid}, getdatabaseencoding()) || decode('00', 'hex')) \
+             AND tgenabled = 'A' AND tgargs = convert_to(listed.xid, getdatabaseencoding()) || decode('00', 'hex')) \
            ORDER BY level LIMIT 1) AS unguarded, \
          s.attnotnull AND s.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype) \
          AND seqincrement > 0 AND NOT seqcycle AS ascends, \
          (SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE oid = seqrelid) AS sequence, \
          (SELECT quote_ident(min(conname)) FROM pg_constraint WHERE conrelid = c.oid AND confdeltype = 'c') \
            AS cascading_key, \
+         seqrelid AS sequence_oid, EXISTS (SELECT FROM part WHERE level > 0) AS has_children, \
          seqcache AS cache, (SELECT string_agg(DISTINCT who, ', ') FROM deleter) AS deleters, \
          (SELECT string_agg(fix, ' ') FROM deleter) AS revoke \
-         FROM pg_class c LEFT JOIN pg_attribute x ON x.attrelid = c.oid AND x.attname = {xid} \
-         LEFT JOIN pg_attribute s ON s.attrelid = c.oid AND s.attname = {sequence} \
+         FROM pg_class c LEFT JOIN pg_attribute x ON x.attrelid = c.oid AND x.attname = listed.xid \
+         LEFT JOIN pg_attribute s ON s.attrelid = c.oid AND s.attname = listed.sequence \
          LEFT JOIN pg_sequence ON seqrelid = ANY (ARRAY( SELECT objid FROM pg_depend \
              WHERE refclassid = 'pg_class'::regclass AND refobjid = c.oid AND refobjsubid = s.attnum AND deptype = 'i' \
              UNION ALL SELECT refobjid FROM pg_attrdef d JOIN pg_depend ON classid = 'pg_attrdef'::regclass \
              AND objid = d.oid WHERE adrelid = c.oid AND adnum = s.attnum)) \
-         WHERE c.oid = (SELECT oid FROM tree WHERE level = 0) AND c.relkind IN ('r', 'p')",
-        oid = table.name.oid(),
+         WHERE c.oid = listed.oid AND c.relkind IN ('r', 'p')",
         deleters = deleters(&role),
     )
 }

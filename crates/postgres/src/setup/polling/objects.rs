@@ -11,7 +11,7 @@ use waljet_pipeline::error::POLL_START;
 use waljet_pipeline::poll::POLLED;
 
 use super::conditions::{Conditions, TRIGGER};
-use super::sequence::{FUNCTIONS, SequenceColumn, sequence_trigger_sql};
+use super::sequence::{FUNCTIONS, sequence_trigger_sql};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::row::flag;
@@ -76,10 +76,10 @@ fn trigger(table: &str, xid: &str) -> String {
 /// changed.
 pub(crate) async fn prepare_table(
     control: &ControlConnection,
-    table: &PolledTable,
+    found: &Conditions<'_>,
     wants_index: bool,
 ) -> Result<bool, Fault> {
-    let Some(found) = Conditions::read(control, table, None).await? else { return Ok(false) };
+    let table = found.table;
     if let Some(fault) = found.before_init().into_iter().next() {
         return Err(fault);
     }
@@ -88,10 +88,13 @@ pub(crate) async fn prepare_table(
     // repeat this for each table that still lacks it.
     let mut next_table = found.without_trigger().map(|_| table.name.quoted());
     let mut done = Vec::new();
-    while let Some(name) = next_table.filter(|name| !done.contains(name)) {
+    while let Some(name) = next_table.take().filter(|name| !done.contains(name)) {
         control.rows(&context, &trigger(&name, &table.xid)).await?;
         done.push(name);
-        next_table = Conditions::read(control, table, None).await?.and_then(|found| found.without_trigger());
+        if found.has_children() {
+            let now = Conditions::read_all(control, std::slice::from_ref(table), None).await?.pop().flatten();
+            next_table = now.and_then(|now| now.without_trigger());
+        }
     }
     if let Some(sql) = found.uncache() {
         control.rows(&context, &sql).await?;
@@ -103,20 +106,16 @@ pub(crate) async fn prepare_table(
     let mut has_new_trigger = false;
     // Only the owner can create the sequence trigger. For other roles the table counts as ready, and `check` reports
     // the missing trigger.
-    if let Some(sequence) = found.sequence().filter(|_| found.is_owned()) {
-        let column = SequenceColumn::read(control, table, sequence).await?;
+    if let Some(column) = found.sequence.as_ref().filter(|_| found.is_owned()) {
         has_new_trigger = Box::pin(column.ensure_trigger(control, &context)).await?;
     }
     Ok(has_new_trigger || !done.is_empty() || found.uncache().is_some() || lacks_index)
 }
 
-/// Returns whether the table exists, and [`prepare_table`] would neither change nor reject it.
-pub(crate) async fn is_prepared(control: &ControlConnection, table: &PolledTable) -> Result<bool, Fault> {
-    let Some(found) = Conditions::read(control, table, None).await? else { return Ok(false) };
-    let Some(sequence) = found.sequence().filter(|_| found.is_ready() && found.before_init().is_empty()) else {
-        return Ok(false);
-    };
-    Ok(!SequenceColumn::read(control, table, sequence).await?.lacks_trigger())
+/// Returns for each table whether it exists, and [`prepare_table`] would neither change nor reject it.
+pub(crate) async fn are_prepared(control: &ControlConnection, tables: &[PolledTable]) -> Result<Vec<bool>, Fault> {
+    let all = Conditions::read_all(control, tables, None).await?;
+    Ok(all.iter().map(|found| found.as_ref().is_some_and(Conditions::is_prepared)).collect())
 }
 
 async fn create_index(control: &ControlConnection, context: &str, table: &PolledTable) -> Result<(), Fault> {

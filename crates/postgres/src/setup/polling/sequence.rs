@@ -33,22 +33,21 @@ const SAMPLE_ROWS: u32 = 200;
 /// The name of the checks.
 const NAME: &str = "sequence";
 
-/// Returns the query for all tables of a tree, as `tree (oid)`.
-fn with_tree(table: &PolledTable) -> String {
+/// Returns the query for the table with this OID and all its descendants, as `tree (oid)`.
+fn with_tree(oid: &str) -> String {
     format!(
-        "WITH RECURSIVE tree AS (SELECT {} AS oid\n        \
-         UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid)",
-        table.name.oid()
+        "WITH RECURSIVE tree AS (SELECT {oid} AS oid\n        \
+         UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid)"
     )
 }
 
-/// Returns the condition that a row of `pg_attribute` is a key, whose values the producer relies on.
-fn is_key(table: &PolledTable) -> String {
+/// Returns the condition that a row of `pg_attribute` is a key, whose values the producer relies on. `id` is SQL for
+/// the name of the column with the event id.
+fn is_key(id: &str) -> String {
     format!(
-        "(attname = {}
+        "(attname = {id}
         OR attnum IN (SELECT unnest(conkey) FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p')
-        OR attnum IN (SELECT unnest(partattrs::int2[]) FROM pg_partitioned_table WHERE partrelid = attrelid))",
-        quote_literal(&table.columns.id)
+        OR attnum IN (SELECT unnest(partattrs::int2[]) FROM pg_partitioned_table WHERE partrelid = attrelid))"
     )
 }
 
@@ -88,8 +87,8 @@ END",
         sequences = Sequences::OfColumn(table.name.clone(), table.sequence.clone()).query(),
         oid = table.name.oid(),
         column = quote_literal(&table.sequence),
-        is_key = is_key(table),
-        tree = with_tree(table),
+        is_key = is_key(&quote_literal(&table.columns.id)),
+        tree = with_tree(&table.name.oid()),
     );
     format!("DO {};", dollar_quoted(&body))
 }
@@ -97,38 +96,34 @@ END",
 /// A sequence column with its sequence.
 pub(super) struct SequenceColumn<'a> {
     table: &'a PolledTable,
-    /// The sequence, as SQL.
-    sequence: &'a str,
     /// What the catalog says about the column, its sequence and its trigger. `always` means `GENERATED ALWAYS`, `step`
     /// is the increment, and `unguarded` means that the table or a descendant has no enabled trigger.
     row: SimpleQueryRow,
 }
 
 impl<'a> SequenceColumn<'a> {
-    pub(super) async fn read(
+    /// Reads the columns of tables, each of which comes with the OID of its sequence.
+    pub(super) async fn read_all(
         control: &ControlConnection,
-        table: &'a PolledTable,
-        sequence: &'a str,
-    ) -> Result<Self, Fault> {
-        let column = quote_literal(&table.sequence);
+        tables: &[(&'a PolledTable, &str)],
+    ) -> Result<Vec<Option<Self>>, Fault> {
         let sql = format!(
             "{tree} SELECT attidentity = 'a' AS always, seqincrement AS step, {is_key} AS is_key, \
+               format('%s.%I', s.relnamespace::regnamespace, s.relname) AS sequence, \
                has_sequence_privilege(s.oid, 'SELECT') AND has_schema_privilege(s.relnamespace, 'USAGE') \
                  AND has_table_privilege(attrelid, 'SELECT') AS readable, quote_ident(current_user) AS role, \
                EXISTS (SELECT FROM tree WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = tree.oid \
                  AND tgname = '{TRIGGER}' AND tgenabled IN ('O', 'A') \
-                 AND tgargs = convert_to({column}, getdatabaseencoding()) || decode('00', 'hex'))) AS unguarded, \
-               (SELECT count(*) = 2 FROM pg_proc WHERE pronamespace = to_regnamespace('waljet') \
-                AND proname IN ('draw_again', 'correct_sequence')) AS has_functions \
-             FROM pg_attribute, pg_sequence JOIN pg_class s ON s.oid = seqrelid WHERE attrelid = {oid} \
-             AND attname = {column} AND format('%s.%I', s.relnamespace::regnamespace, s.relname) = {name}",
-            tree = with_tree(table),
-            is_key = is_key(table),
-            oid = table.name.oid(),
-            name = quote_literal(sequence),
+                 AND tgargs = convert_to(listed.own, getdatabaseencoding()) || decode('00', 'hex'))) AS unguarded \
+             FROM pg_attribute, pg_sequence JOIN pg_class s ON s.oid = seqrelid WHERE attrelid = listed.oid \
+             AND attname = listed.own AND seqrelid = listed.source::text::oid",
+            tree = with_tree("listed.oid"),
+            is_key = is_key("listed.id"),
         );
-        let row = control.row(&format!("check the sequence column of {}", table.name), &sql).await?;
-        Ok(Self { table, sequence, row })
+        let listed: Vec<_> =
+            tables.iter().map(|(table, oid)| (&table.name, [&*table.sequence, &*table.columns.id, *oid])).collect();
+        let rows = control.rows_of_each("check the sequence column", ["own", "id", "source"], listed, &sql).await?;
+        Ok(tables.iter().zip(rows).map(|(&(table, _), mut rows)| Some(Self { table, row: rows.pop()? })).collect())
     }
 
     /// Returns whether the table or a partition needs the trigger and lacks it.
@@ -141,7 +136,9 @@ impl<'a> SequenceColumn<'a> {
         if !self.lacks_trigger() {
             return Ok(false);
         }
-        if !flag(&self.row, "has_functions") {
+        let sql = "SELECT count(*) = 2 AS has_functions FROM pg_proc WHERE pronamespace = to_regnamespace('waljet') \
+                   AND proname IN ('draw_again', 'correct_sequence')";
+        if !flag(&control.row(context, sql).await?, "has_functions") {
             create_for_relay(control, "the functions that correct a sequence column", FUNCTIONS).await?;
         }
         control.rows(context, &sequence_trigger_sql(self.table)).await.map(|_| true)
@@ -153,7 +150,7 @@ impl<'a> SequenceColumn<'a> {
         control: &ControlConnection,
         may_read: bool,
     ) -> Result<Option<Check>, Fault> {
-        let (PolledTable { name, sequence: column, .. }, sequence) = (self.table, self.sequence);
+        let (PolledTable { name, sequence: column, .. }, sequence) = (self.table, text(&self.row, "sequence"));
         let add_column = format!(
             "ALTER TABLE {} ADD COLUMN waljet_seq bigint GENERATED ALWAYS AS IDENTITY; then set \
              outbox.columns.sequence = \"waljet_seq\"",
@@ -195,7 +192,7 @@ impl<'a> SequenceColumn<'a> {
 
     /// Returns the fault for a sequence that has restarted, as happens after a migration by logical replication.
     async fn lagging_sequence_fault(&self, control: &ControlConnection) -> Result<Option<Fault>, Fault> {
-        let (name, sequence) = (&self.table.name, self.sequence);
+        let (name, sequence) = (&self.table.name, text(&self.row, "sequence"));
         let (table, xid, column) = (name.quoted(), quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
         let end =
             |way: &str| format!("(SELECT {column} AS drawn FROM {table} ORDER BY {xid} {way} LIMIT {SAMPLE_ROWS})");

@@ -17,12 +17,12 @@ use waljet_pipeline::poll::{LeaseStore, POLLED, Tables};
 
 use super::database::PolledDatabase;
 use super::replaced::{Succession, TableChange};
-use crate::connect::row::text;
+use crate::connect::row::{parsed, text};
 use crate::options::{PolledTable, TableName};
 use crate::outbox::writer::SqlSnapshot;
 use crate::setup::polling::objects::table_array;
 use crate::setup::publication::tables_of;
-use crate::sql::quote_literal;
+use crate::sql::{array_literal, quote_literal};
 
 /// The column of the checkpoint with the tables that were polled.
 const POLLED_TABLES: &str = "tables";
@@ -48,11 +48,12 @@ impl PolledDatabase {
             // Adding the xid column gives all existing rows the id of that transaction. If that happened after the
             // snapshot, rows that were published long ago would look new.
             let since = SqlSnapshot::new(&visible.snapshot).written_since();
-            let added = |table: &PolledTable| {
-                let (oid, xid) = (table.name.oid(), quote_literal(&table.xid));
-                format!("SELECT FROM pg_attribute WHERE attrelid = {oid} AND attname = {xid} AND {since};")
-            };
-            let sql: String = tables.into_iter().map(added).collect();
+            let sql = format!(
+                "SELECT FROM {} listed WHERE EXISTS (SELECT FROM pg_attribute WHERE attrelid = listed.oid \
+                 AND attname = ({}::name[])[place::integer] AND {since} OFFSET 0)",
+                TableName::listed(tables.iter().map(|table| &table.name)),
+                array_literal(tables.iter().map(|table| Some(&*table.xid)))
+            );
             Ok(self.table_rows("look for new columns", &sql).await?.is_empty())
         })
     }
@@ -145,14 +146,15 @@ impl PolledDatabase {
         tables: &[&'a PolledTable],
         covered: &str,
     ) -> Result<Option<&'a TableName>, Fault> {
-        for PolledTable { name, .. } in tables.iter().copied() {
-            let sql = format!(
-                "SELECT FROM waljet.checkpoint \
-                 WHERE slot = {} AND ({} = ANY ({covered}::oid[])) IS NOT TRUE AND EXISTS (SELECT FROM {})",
-                self.name,
-                name.oid(),
-                name.quoted()
-            );
+        let sql = format!(
+            "SELECT listed.place - 1 AS index FROM waljet.checkpoint, {} listed \
+             WHERE slot = {} AND (listed.oid = ANY ({covered}::oid[])) IS NOT TRUE ORDER BY 1",
+            TableName::listed(tables.iter().map(|table| &table.name)),
+            self.name
+        );
+        for row in self.table_rows("compare the polled tables", &sql).await? {
+            let name = &tables[parsed::<usize>(&row, "index")?].name;
+            let sql = format!("SELECT FROM {} LIMIT 1", name.quoted());
             if !self.table_rows(&format!("look for rows of {name}"), &sql).await?.is_empty() {
                 return Ok(Some(name));
             }

@@ -54,12 +54,12 @@ impl PolledDatabase {
         // Each table, with the configured outbox name under which its rows are published.
         let mut all: Vec<_> = replaced.iter().map(|old| (&old.table, &old.outbox)).collect();
         all.extend(self.options.polled_tables().iter().map(|table| (table, &table.name)));
+        let (polled, outboxes): (Vec<_>, Vec<_>) = all.into_iter().unzip();
+        let request = self.request().await?;
+        let before = self.state().tables.clone();
+        let read = Box::pin(OpenTable::read_all(&request.control, &polled, &before)).await;
         let mut tables = Vec::new();
-        for (table, outbox) in all {
-            let request = self.request().await?;
-            let before = self.state().tables.iter().find(|open| open.table.name == table.name).cloned();
-            let open = Box::pin(OpenTable::read(&request.control, table, before.as_deref())).await;
-            let mut open = self.finish(request, open)?;
+        for (mut open, outbox) in self.finish(request, read)?.into_iter().zip(outboxes) {
             open.layout.outbox = Some(outbox.to_string());
             tables.push(Arc::new(open));
         }

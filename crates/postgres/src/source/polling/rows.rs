@@ -4,6 +4,9 @@
 //! between two snapshots: `after`, the snapshot of the previous round, and `up_to`, a new one. A large round is divided
 //! into *sections*, which are ranges of the table's sequence column. Both are read one page of rows at a time.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_fault::Remedy::Init;
@@ -18,7 +21,7 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{parsed, text};
 use crate::domains::resolved_atttypid;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
-use crate::options::PolledTable;
+use crate::options::{PolledTable, TableName};
 use crate::outbox::layout;
 use crate::sql::{quote_ident, quote_literal};
 
@@ -27,36 +30,55 @@ pub(super) fn snapshot(text: &str) -> String {
     format!("{}::pg_snapshot", quote_literal(text))
 }
 
-/// Returns the `FROM` clause for the columns of a table.
-fn attributes(table: &PolledTable) -> String {
-    let name = quote_literal(&table.name.quoted());
-    format!("FROM pg_attribute WHERE attrelid = to_regclass({name}) AND attnum > 0 AND NOT attisdropped")
+/// Returns the `FROM` clause for the columns of the table with this OID.
+fn attributes(oid: &str) -> String {
+    format!("FROM pg_attribute WHERE attrelid = {oid} AND attnum > 0 AND NOT attisdropped")
 }
 
 /// Returns the query for [`OpenTable::fingerprint`], a text that changes whenever the table's columns change.
 fn fingerprint(table: &PolledTable) -> String {
-    format!(
-        "SELECT array_agg((attrelid, attname, atttypid) ORDER BY attnum)::text AS fingerprint {}",
-        attributes(table)
-    )
+    fingerprint_of(&format!("to_regclass({})", quote_literal(&table.name.quoted())))
+}
+
+fn fingerprint_of(oid: &str) -> String {
+    format!("SELECT array_agg((attrelid, attname, atttypid) ORDER BY attnum)::text AS fingerprint {}", attributes(oid))
 }
 
 impl OpenTable {
-    /// Reads the columns of a table from the catalog. `before` is the result of the previous read. Fails if a required
-    /// column is missing, or if an optional one was renamed since then. Dropping an optional column is allowed.
-    pub(super) async fn read(
+    /// Reads the columns and partitions of tables from the catalog. `before` is the result of the previous read.
+    pub(super) async fn read_all(
         control: &ControlConnection,
+        tables: &[&PolledTable],
+        before: &[Arc<Self>],
+    ) -> Result<Vec<Self>, Fault> {
+        let sql = format!(
+            "SELECT attrelid, attnum, attname, {}, \
+             CASE WHEN row_number() OVER (ORDER BY attnum) = 1 THEN ({}) END AS fingerprint {} ORDER BY attnum",
+            resolved_atttypid(),
+            fingerprint_of("listed.oid"),
+            attributes("listed.oid")
+        );
+        let listed: Vec<_> = tables.iter().map(|table| (&table.name, [])).collect();
+        let columns = control.rows_of_each("read the columns of the outbox", [], listed, &sql).await?;
+        let mut oids = Vec::new();
+        for (table, rows) in tables.iter().zip(&columns) {
+            oids.push((&table.name, [rows.first().map_or("0", |row| text(row, "attrelid"))]));
+        }
+        let trees = InheritanceTree::read_all(control, oids).await?;
+        let before: HashMap<&TableName, &Self> = before.iter().map(|open| (&open.table.name, &**open)).collect();
+        let all = tables.iter().zip(&columns).zip(trees);
+        all.map(|((table, rows), tree)| Self::new(table, rows, tree, before.get(&table.name).copied())).collect()
+    }
+
+    /// Describes a table with these rows of `pg_attribute`. Fails if a required column is missing, or if an optional one
+    /// was renamed since `before`. Dropping an optional column is allowed.
+    fn new(
         table: &PolledTable,
+        rows: &[SimpleQueryRow],
+        tree: InheritanceTree,
         before: Option<&Self>,
     ) -> Result<Self, Fault> {
         let name = &table.name;
-        let sql = format!(
-            "SELECT attrelid, attnum, attname, {}, ({}) {} ORDER BY attnum",
-            resolved_atttypid(),
-            fingerprint(table),
-            attributes(table)
-        );
-        let rows = control.rows(&format!("read the columns of {name}"), &sql).await?;
         let Some(first) = rows.first() else {
             return Err(Fault::new(TABLE_MISSING, format!("table {name} does not exist")).hint(hint!(
                 "if it was renamed, set outbox.table to its new name; otherwise create it with {}",
@@ -71,7 +93,7 @@ impl OpenTable {
         };
         let oid = Oid(parsed(first, "attrelid")?);
         let renamed = match before {
-            Some(before) if before.layout.table == oid => before.renamed_columns(table, &rows),
+            Some(before) if before.layout.table == oid => before.renamed_columns(table, rows),
             _ => Vec::new(),
         };
         let missing_event_column = names.required().chain(renamed).find(|column| !exists_under_any_name(column));
@@ -91,7 +113,6 @@ impl OpenTable {
         }
         let layout = layout::table(oid, name, columns);
         let fingerprint = parsed(first, "fingerprint")?;
-        let tree = InheritanceTree::read(control, name, oid).await?;
         Ok(Self { table: table.clone(), layout, attnums, fingerprint, tree })
     }
 

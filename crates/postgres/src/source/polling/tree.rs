@@ -6,7 +6,6 @@
 //! only recorded if its snapshot shows the same inheritance tree as was read before the statement began.
 
 use waljet_fault::Fault;
-use waljet_pgoutput::Oid;
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
@@ -25,29 +24,36 @@ pub(super) struct InheritanceTree {
 }
 
 impl InheritanceTree {
-    /// Reads the tree. Every statement that begins afterwards is planned with it, or with a later one.
-    pub(super) async fn read(control: &ControlConnection, name: &TableName, oid: Oid) -> Result<Self, Fault> {
-        let context = format!("read the partitions of {name}");
+    /// Reads the trees of tables, each of which comes with its OID. Every statement that begins afterwards is planned
+    /// with these trees, or with later ones.
+    pub(super) async fn read_all(
+        control: &ControlConnection,
+        tables: Vec<(&TableName, [&str; 1])>,
+    ) -> Result<Vec<Self>, Fault> {
+        let context = "read the partitions of the outbox";
         let sql = format!(
             "WITH RECURSIVE tree \
-             AS (SELECT '{oid}'::oid AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
+             AS (SELECT listed.root::text::oid AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
              SELECT ARRAY(SELECT oid FROM tree ORDER BY 1) AS members, {} AS links, \
              ARRAY(SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid \
                WHERE NOT inhdetachpending ORDER BY 1) AS partitions",
             fingerprint("ARRAY(TABLE tree)")
         );
-        let row = control.row(&context, &sql).await?;
-        let [members, partitions, fingerprint] =
-            ["members", "partitions", "links"].map(|name| text(&row, name).to_owned());
-        let tree = Self { members, partitions, fingerprint };
-        // An empty fingerprint means that the table has no children.
-        if tree.fingerprint != "{}" {
-            // A commit becomes visible a moment before other sessions are told to invalidate their caches, so the next
-            // statement could still be planned with the old tree. The committing transaction holds its locks until
-            // then, so wait for them. `SELECT;` makes the request a transaction block, which `LOCK` requires.
-            control.rows(&context, &format!("SELECT; LOCK {} IN ACCESS SHARE MODE", name.quoted())).await?;
+        let rows = control.rows_of_each(context, ["root"], tables.clone(), &sql).await?;
+        let mut trees = Vec::new();
+        for ((name, _), row) in tables.into_iter().zip(rows.into_iter().flatten()) {
+            let [members, partitions, fingerprint] =
+                ["members", "partitions", "links"].map(|name| text(&row, name).to_owned());
+            // An empty fingerprint means that the table has no children.
+            if fingerprint != "{}" {
+                // A commit becomes visible a moment before other sessions are told to invalidate their caches, so the
+                // next statement could still be planned with the old tree. The committing transaction holds its locks
+                // until then, so wait for them. `SELECT;` makes the request a transaction block, which `LOCK` requires.
+                control.rows(context, &format!("SELECT; LOCK {} IN ACCESS SHARE MODE", name.quoted())).await?;
+            }
+            trees.push(Self { members, partitions, fingerprint });
         }
-        Ok(tree)
+        Ok(trees)
     }
 
     /// Returns the condition that the snapshot of a statement shows these trees.

@@ -33,6 +33,7 @@ use crate::setup::held_back;
 use crate::setup::publication::Published;
 use crate::setup::risks::child_tables::ChildTables;
 use crate::source::replication::child_table_tracker::ChildTableTracker;
+use crate::source::replication::last_sample::LastSample;
 use crate::source::replication::server_position::ServerPosition;
 use crate::source::replication::slot_tracker::{HEARTBEAT, SlotTracker};
 use crate::source::replication::state::{PublicationState, SourceState};
@@ -42,7 +43,7 @@ use crate::sql::quote_literal;
 /// How soon a first or a changed fingerprint is sampled again. Short, so that verification does not delay startup.
 const RESAMPLE_DELAY: Duration = Duration::from_millis(200);
 
-/// How many tables are sampled per `watch_interval`, on average. That takes about 1 % of a core.
+/// How many tables are sampled per `watch_interval`, on average. While migrations run, that takes about 1 % of a core.
 const TABLES_PER_INTERVAL: u32 = 300;
 
 /// How soon to retry after a fault of the publication, and how often to poll the catch-up lock.
@@ -181,6 +182,7 @@ pub(crate) struct PublicationWatcher {
     /// The end of the WAL, if two valid catalog samples have verified it. While the WAL ends there, the catalog cannot
     /// have changed.
     pub(crate) unchanged_at: Option<Lsn>,
+    pub(crate) last_sample: LastSample,
     pub(crate) child_table_tracker: ChildTableTracker,
     pub(crate) slot_tracker: SlotTracker,
     /// The failures that were logged.
@@ -255,7 +257,7 @@ impl PublicationWatcher {
                 self.state
                     .send_if_modified(|state| std::mem::replace(&mut state.held_back, holders.clone()) != holders);
                 if self.child_table_tracker.update(ChildTables::read(control, &self.options).await?) {
-                    self.unchanged_at = None;
+                    (self.unchanged_at, self.last_sample) = (None, LastSample::default());
                 }
             }
             if self.slot_tracker.needs_heartbeat(&slot, wal_end, Instant::now())
@@ -270,12 +272,18 @@ impl PublicationWatcher {
         let (comparison, fault) = if self.unchanged_at == Some(wal_end) {
             (SampleComparison::Verified(verified_lsn), None)
         } else {
-            let (sample, published) =
-                CatalogSample::read(control, &self.options, wal_end, &self.state, self.child_table_tracker.fault())
-                    .await?;
+            let (sample, fault) = if let Some(sample) = self.last_sample.if_current(control, &self.options).await? {
+                (CatalogSample { wal_end, ..sample }, None)
+            } else {
+                let child_fault = self.child_table_tracker.fault();
+                let (sample, published) =
+                    CatalogSample::read(control, &self.options, wal_end, &self.state, child_fault).await?;
+                self.last_sample.keep(&sample);
+                (sample, published.fault(&self.options))
+            };
             let mut comparison = SampleComparison::Waiting;
             self.verifier.send_modify(|verifier| comparison = verifier.compare(&sample));
-            (comparison, published.fault(&self.options))
+            (comparison, fault)
         };
         self.unchanged_at =
             (verified_lsn == wal_end && matches!(comparison, SampleComparison::Verified(_))).then_some(wal_end);
