@@ -87,9 +87,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         MASTER_KEY,
-        "The key in `deliver.master_key_file` is not the key from which the targets' secrets were derived. The \
-         deliverer signs with new secrets, so receivers reject its requests, and targets with stored credentials get \
-         no requests at all. Usually the key file was replaced or generated again. Restore the earlier key, or \
+        "The master key is not the key from which the targets' secrets were derived, so receivers would reject its \
+         signatures. The deliverer sends nothing, and the events wait. Usually the key was generated again, or belongs \
+         to another environment. Restore the earlier key, or \
          [accept the new key](../webhooks/operations.md#the-master-key). New headers for a target are also \
          rejected with this code if the master key cannot decrypt the target's stored credentials, because replacing \
          them could lose a secret that you imported. In that case, send the secret together with the headers.",

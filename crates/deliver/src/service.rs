@@ -42,6 +42,7 @@ use self::restore::Restore;
 use self::session::{OwnerSession, SessionEnd};
 use self::start::StartupPolicy;
 pub use self::start::{ColocatedComponents, OnGap};
+use crate::error::MASTER_KEY;
 use crate::registry::PreparedSettings;
 use crate::store::{DeliveryLease, LEASE, SavedProgress, WebhookDatabase};
 use crate::stream::EventSource;
@@ -78,6 +79,8 @@ pub struct Deliverer {
 struct TakeoverState {
     /// Whether the process has ever been the owner or a standby.
     has_started: bool,
+    /// Whether the master key was right at the last check.
+    has_right_key: bool,
     /// Since when another process has had the lease without a break.
     standby_since: Option<Instant>,
     /// A restore that is not accepted yet, with the progress that the database had when it was found. This is set only
@@ -116,6 +119,7 @@ impl Deliverer {
                     logged_state = None;
                     match Box::pin(session.run(&mut self)).await? {
                         SessionEnd::Stopped => return Ok(()),
+                        SessionEnd::KeyChanged => continue,
                         // A scan identifies the stream only by its creation time, which NATS may change although the
                         // stream is the same. So take over again, which checks the stream against the saved position.
                         SessionEnd::Gap(Gap::Recreated) if self.source.check().await.is_ok() => continue,
@@ -149,8 +153,8 @@ impl Deliverer {
     /// Returns the state in which the deliverer waits for the end of a fault, or the fault if the process has to end.
     fn wait_or_fail(&self, fault: Fault, takeover: &TakeoverState) -> Result<DelivererState, Fault> {
         match (self.company, fault.action) {
-            // `waljet init` may run after the deployment has started this process.
-            _ if fault.code == SCHEMA_OLDER => Ok(DelivererState::hindered_by(&fault)),
+            // `waljet init` or `waljet targets accept-key` may run after the deployment has started this process.
+            _ if [SCHEMA_OLDER, MASTER_KEY].contains(&fault.code) => Ok(DelivererState::hindered_by(&fault)),
             (ColocatedComponents::Alone, Action::Gap) => Err(fault),
             (ColocatedComponents::Alone, action) if action != Action::Retry && !takeover.has_started => Err(fault),
             _ => Ok(DelivererState::hindered_by(&fault)),
@@ -175,10 +179,19 @@ impl Deliverer {
         database: &WebhookDatabase,
         takeover: &mut TakeoverState,
     ) -> Result<Option<OwnerSession>, Fault> {
+        // A standby with a wrong key must not look ready, or a deployment would stop the process with the right one.
+        if !takeover.has_right_key || self.settings.has_changed().unwrap_or(false) {
+            let prepared = self.settings.borrow_and_update().clone();
+            takeover.has_right_key = false;
+            database.require_key(&prepared).await?;
+            takeover.has_right_key = true;
+        }
         // Open the stream first, so that a process without NATS does not take the lease from one that has NATS.
         let stream = self.source.open().await?.waiting_at_holes(&self.settings.borrow().options.replays);
         let Some(mut lease) = DeliveryLease::take(database, &self.owner).await? else { return Ok(None) };
         let taken = Instant::now();
+        // Whenever this ownership or its start ends, the key may be the reason.
+        takeover.has_right_key = false;
         // This process may have been a standby for a long time, and the row-level security policies may have changed.
         database.check_policies_again().await;
         let session = async {

@@ -237,13 +237,11 @@ impl<'a> TargetOperations<'a> {
     /// Returns what the receiver needs to verify requests.
     pub fn secret(&'a self, name: &'a str) -> Operation<'a, TargetSecret> {
         Box::pin(async move {
-            let prepared = self.prepared()?;
+            let prepared = self.with_right_key().await?;
             let (row, _) = self.find(name).await?;
             let secret_version = row.secret_version;
             let secret = TargetSecret { name: name.to_owned(), secret: prepared.secret(row)?, secret_version };
-            // Ignore an error here: the role may have access only to the targets, and not to the record of the key.
-            let other_key = self.store.other_key(&prepared).await.ok().flatten();
-            Ok(OperationOutcome::of(secret).remarks(other_key.map(|fault| format!("warning: {}", fault.summary()))))
+            Ok(OperationOutcome::of(secret))
         })
     }
 
@@ -251,7 +249,7 @@ impl<'a> TargetOperations<'a> {
     pub fn rotate(&'a self, name: &'a str) -> Operation<'a, TargetSecret> {
         Box::pin(async move {
             // Check for the master key before rotating. Without it, the new secret could not be derived and shown.
-            self.prepared()?;
+            self.with_right_key().await?;
             self.store.rotate(&self.find(name).await?.0).await?;
             let previous =
                 "requests are also signed with the previous secret for 24 hours; to end that now, rotate once more";
@@ -259,7 +257,7 @@ impl<'a> TargetOperations<'a> {
         })
     }
 
-    /// Declares that the master key was changed on purpose, so that the deliverer and `waljet check` stop reporting it.
+    /// Declares that the master key was changed on purpose, so that the deliverer continues with it.
     pub fn accept_key(&self, effect: Effect) -> Operation<'_, KeyAcceptance> {
         Box::pin(async move {
             let prepared = self.prepared()?;
@@ -295,7 +293,7 @@ impl<'a> TargetOperations<'a> {
     /// Sends one signed event of the type `waljet.test`.
     pub fn test(&'a self, name: &'a str) -> Operation<'a, Attempt> {
         Box::pin(async move {
-            let attempt = self.prepared()?.endpoint(self.find(name).await?.0).test().await;
+            let attempt = self.with_right_key().await?.endpoint(self.find(name).await?.0).test().await;
             let refused = attempt.reason.map(|reason| {
                 let why = reason.explain(attempt.status);
                 halt(TARGET, format!("webhook target {name:?} has not accepted the test event: {why}"))
@@ -447,6 +445,14 @@ impl<'a> TargetOperations<'a> {
             Viewer::Operator => prepared(self.config).map(Arc::new),
             Viewer::Service { prepared, .. } => Ok(Arc::clone(prepared)),
         }
+    }
+
+    /// Like [`prepared`](Self::prepared), but fails if the targets have their secrets from another master key.
+    async fn with_right_key(&self) -> Result<Arc<PreparedSettings>, Failure> {
+        let prepared = self.prepared()?;
+        // Ignore an error here: the role may have access only to the targets, and not to the record of the key.
+        let other_key = self.store.other_key(&prepared).await.ok().flatten();
+        other_key.map_or(Ok(prepared), |fault| Err(fault.into()))
     }
 
     /// Reads the target's log of attempts, oldest first.

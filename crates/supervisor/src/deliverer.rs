@@ -5,7 +5,6 @@
 //! The supervisor runs it either alone (`waljet deliver`), or on a thread of its own alongside a relay.
 
 mod handle;
-mod master_key;
 mod metrics;
 mod observer;
 mod reload;
@@ -88,7 +87,6 @@ impl DelivererService {
                 source = wait_for_servers(&config, company, &observer) => source?,
                 () = shutdown.draining() => return Ok(()),
             };
-            tasks.spawn(master_key::watch(config.relay.source.connect.clone(), settings.clone()));
             let (stopping, stop) = watch::channel(false);
             let deliverer = Deliverer {
                 database: config.relay.source.connect.clone(),

@@ -105,22 +105,33 @@ async fn requests_that_meet_a_lock_do_not_keep_another_customer_waiting() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_master_key_is_reported_until_it_is_accepted_and_loses_no_imported_secret() -> Result<()> {
+async fn another_master_key_signs_nothing_until_it_is_accepted_and_loses_no_imported_secret() -> Result<()> {
     const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
-    let mut world = world(&["a"]).await?;
+    let mut world = world(&["a", "b"]).await?;
     world.ok("PUT /targets/a/credentials", &json!({ "secret": SECRET }))?;
     world.until("(SELECT key_fingerprint <> '' FROM waljet.delivery)").await?;
     world.stop()?;
     let file = world.rig.config().with_file_name("webhooks.key");
     let first_key = std::fs::read(&file)?;
     std::fs::write(&file, [b'k'; 32])?;
+    world.commit("b", 1..=1, "1").await?;
     world.deliverer.start_again()?;
     world.logs("deliver-master-key").await?;
-    let (status, refused) = world.call("PUT /targets/a/credentials", &json!({ "headers": { "X-Key": "1" } }))?;
-    assert_eq!((status, &refused["error"]["code"]), (409, &json!("deliver-master-key")));
+    let headers = json!({ "headers": { "X-Key": "1" } });
+    for (request, body) in [
+        ("GET /targets/b/secret", &Value::Null),
+        ("POST /targets/b/test", &Value::Null),
+        ("PUT /targets/b/credentials", &headers),
+    ] {
+        let (status, refused) = world.call(request, body)?;
+        assert_eq!((status, &refused["error"]["code"]), (409, &json!("deliver-master-key")), "{request}");
+    }
     ensure!(world.ends_with(3, "check").await?.0.contains("waljet targets accept-key --yes"));
+    ensure!(world.get("/readyz?standby=ok")?.status == 503 && world.requests("b").is_empty());
     assert_eq!(world.json("targets accept-key --yes").await?["accepted"], true);
     assert_eq!(world.json("targets accept-key").await?["key_changed"], false);
+    world.delivered("b", 1).await?;
+    assert_eq!(world.call("PUT /targets/a/credentials", &headers)?.0, 409);
 
     // Without a fingerprint, the credentials show it.
     world.stop()?;

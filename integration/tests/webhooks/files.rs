@@ -50,6 +50,8 @@ async fn tokens_headers_the_master_key_and_the_url_of_a_target_follow_their_file
     replace(&headers, b"x-key=second\n")?;
     replace(&key, &[b'k'; 32])?;
     replace(&url, world.receiver.url("second").as_bytes())?;
+    world.logs("deliver-master-key").await?;
+    world.waljet("targets accept-key --yes").await?;
     let secret = world.waljet("targets secret own").await?;
     let is_new = |request: Received| is_signed(&request, &secret);
     wait_for("a request with the new URL and key", LIMIT, async || {

@@ -1,7 +1,8 @@
 //! The event loop of the owner (the deliverer with the lease): a single task that feeds pages of the stream, responses
 //! and timers to the scheduler, starts the requests that it chooses, and periodically saves its state to the database.
 //!
-//! The loop ends on a stop, on the loss of the lease, or at a gap (the stream has lost unread events).
+//! The loop ends on a stop, on the loss of the lease, at a change of the master key, or at a gap (the stream has lost
+//! unread events).
 
 mod pages;
 mod targets;
@@ -46,12 +47,16 @@ const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) enum SessionEnd {
     Stopped,
     LeaseLost,
+    /// The next takeover checks the new master key before anything is signed with it.
+    KeyChanged,
     Gap(Gap),
 }
 
 pub(super) struct OwnerSession {
     scheduler: Scheduler<Arc<WebhookMessage>>,
     registry: Registry,
+    /// Identifies the master key that the takeover has checked.
+    key_fingerprint: String,
     /// One moment on both the database's clock and this process's monotonic clock, to convert between the two.
     clock: (Time, Instant),
     /// The last stream position that was passed to the scheduler.
@@ -88,6 +93,8 @@ impl OwnerSession {
         marks: SaveMarkerStore,
     ) -> Result<Self, Fault> {
         let (prepared, head) = (deliverer.settings.borrow_and_update().clone(), lease.head());
+        // An operator may have accepted another key while this process stood by.
+        database.require_key(&prepared).await?;
         let sender =
             Arc::new(Sender::new(stream, WebhookDatabase::sharing(&deliverer.database), deliverer.observer.clone()));
         let log = AttemptLog::new(&deliverer.source, &lease.installation);
@@ -115,6 +122,7 @@ impl OwnerSession {
                 lease.handover(),
                 fastrand::u64(..),
             ),
+            key_fingerprint: prepared.key_fingerprint(),
             registry: Registry::new(prepared),
             clock: (lease.now, taken),
             head,
@@ -145,7 +153,9 @@ impl OwnerSession {
             let now = self.advance();
             if now >= self.reported.1 {
                 self.report(deliverer, now);
-                self.follow_settings(&mut deliverer.settings);
+                if !self.follow_settings(&mut deliverer.settings) {
+                    break SessionEnd::KeyChanged;
+                }
             }
             self.start_due_work(now);
             let scheduler_wake = self.scheduler.wake_at().map(|at| self.clock.1 + at.since(self.clock.0));
@@ -173,8 +183,8 @@ impl OwnerSession {
         };
         drop(pages);
         let saved = self.stop(deliverer.drain_timeout).await;
-        // A gap is more important to report than a failure of the last save.
-        if matches!(end, SessionEnd::Gap(_)) { Ok(end) } else { saved.map(|()| end) }
+        // A failure of the last save matters only if the process has nothing else to report or to do.
+        if matches!(end, SessionEnd::Stopped) { saved.map(|()| end) } else { Ok(end) }
     }
 
     /// Advances the scheduler's clock.

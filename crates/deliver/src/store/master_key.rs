@@ -5,6 +5,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_postgres::sql::quote_literal;
 
+use super::database::WebhookDatabase;
 use super::lease::CREATE_ROW;
 use super::rows::{TARGETS, TargetRow};
 use super::targets::TargetStore;
@@ -29,8 +30,8 @@ impl TargetStore {
             }
         };
         Ok(is_other_key.then(|| {
-            let what = "deliver.master_key_file has another master key than before: the secrets of all targets differ \
-                        from those that receivers have, and stored credentials cannot be decrypted";
+            let what = "waljet has another master key than before, so the secrets of all targets would differ from \
+                        those that receivers have, and stored credentials cannot be decrypted";
             Fault::new(MASTER_KEY, what).hint(hint!(
                 "restore the earlier key; if the change is intended: {}",
                 command("targets accept-key --yes")
@@ -45,5 +46,16 @@ impl TargetStore {
             "{CREATE_ROW}; UPDATE waljet.delivery SET key_fingerprint = {fingerprint} WHERE key_fingerprint <> {fingerprint}"
         );
         self.0.run("store the fingerprint of the master key", &sql).await.map(drop)
+    }
+}
+
+impl WebhookDatabase {
+    /// Fails if the targets have their secrets from another master key. Otherwise, records this one.
+    pub(crate) async fn require_key(&self, prepared: &PreparedSettings) -> Result<(), Fault> {
+        let targets = TargetStore(self.clone());
+        match targets.other_key(prepared).await? {
+            Some(other_key) => Err(other_key),
+            None => targets.record_key(prepared).await,
+        }
     }
 }

@@ -100,7 +100,7 @@ impl<'a> TargetOperations<'a> {
     /// Stores a customer's own secret, its headers, or both.
     pub fn set_credentials(&'a self, name: &'a str, new: &'a NewCredentials) -> Operation<'a, TargetState> {
         Box::pin(async move {
-            let prepared = self.prepared()?;
+            let prepared = self.with_right_key().await?;
             // Another request may change the secret or the headers between reading and writing.
             for _ in 0..MAX_WRITE_ATTEMPTS {
                 if self.store.set_credentials(&self.find(name).await?.0, &prepared, new).await? {

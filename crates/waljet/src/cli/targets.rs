@@ -97,8 +97,7 @@ enum Command {
         #[arg(long = "yes", hide = true)]
         _yes: bool,
     },
-    /// Confirm that you changed the master key intentionally; until then, the deliverer and `waljet check` report the
-    /// change
+    /// Confirm that you changed the master key intentionally; until then, the deliverer sends no webhooks
     AcceptKey {
         /// Make the change; without this flag, the command is a dry run
         #[arg(long)]

@@ -103,12 +103,17 @@ impl OwnerSession {
         }
     }
 
-    /// Prepares all targets again if the configuration or one of its files has changed.
-    pub(super) fn follow_settings(&mut self, settings: &mut watch::Receiver<Arc<PreparedSettings>>) {
+    /// Prepares all targets again if the configuration or one of its files has changed. Returns false, and changes
+    /// nothing, if the master key is another one.
+    pub(super) fn follow_settings(&mut self, settings: &mut watch::Receiver<Arc<PreparedSettings>>) -> bool {
         if !settings.has_changed().unwrap_or(false) {
-            return;
+            return true;
         }
-        let before = std::mem::replace(&mut self.registry, Registry::new(settings.borrow_and_update().clone()));
+        let prepared = settings.borrow_and_update().clone();
+        if prepared.key_fingerprint() != self.key_fingerprint {
+            return false;
+        }
+        let before = std::mem::replace(&mut self.registry, Registry::new(prepared));
         for row in before.rows() {
             self.set_target(row.clone());
             // A new URL gets a fresh start, without the failures of the old one.
@@ -120,6 +125,7 @@ impl OwnerSession {
         }
         self.warn_of_unknown_targets();
         self.maintenance.wake();
+        true
     }
 
     fn warn_of_unknown_targets(&self) {
