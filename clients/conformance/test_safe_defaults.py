@@ -4,8 +4,9 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from rig.consumer import Event
+from rig.consumer import Consumer, Event
 from rig.fleet import Fleet, Member, working
+from rig.process import wait_for
 from rig.programs import Program
 from rig.serve import installed
 from rig.service import ROLE, Service
@@ -61,8 +62,12 @@ def test_a_timer_replaces_another_payload_only_on_request(service: Service, flee
     ]
     # Only the first program of each library sets timers.
     fleet = Fleet(list({member.program.folder: member for member in reversed(fleet.members)}.values()))
+    accepted.append((beside := setting("beside a tenant's", {}, {"payload": 2, "replace": True}), [2, 3]))
+    for member in fleet.members:
+        of_tenant = "SELECT waljet.schedule('reminder.due', %s::text, %s, '3', tenant_id => 'acme')"
+        service.sql(of_tenant, [beside.copy_for(member.consumer).id, LATER])
     fleet.publish(*refused.values(), *(event for event, _ in accepted))
-    query = "SELECT payload FROM waljet.timer WHERE aggregate_id = %s ORDER BY key"
+    query = "SELECT payload FROM waljet.timer WHERE aggregate_id = %s ORDER BY payload"
     for member in fleet.members:
         for words, event in refused.items():
             assert words in reason(member, event), member.program.name
@@ -142,3 +147,17 @@ def test_a_call_of_more_than_30_seconds_does_not_time_out(fleet: Fleet) -> None:
     fleet.publish(event := Event("slow", {"sleep": 34, "answer": True}, "mail"))
     fleet.wait_for_effects(event)
     assert fleet.failing(lambda member: calls(member, event) == 1) == []
+
+
+@pytest.mark.long
+def test_a_schedule_stops_at_a_run_that_crashes_workers(consumer: Consumer, libraries: list[Program]) -> None:
+    workers = [consumer.start(libraries[0], kinds=["plain"]) for _ in range(4)]
+    service, runs = consumer.service, "SELECT dead FROM waljet.consumer_event WHERE key LIKE %s ORDER BY number"
+    service.sql("""SELECT waljet.schedule_every(%s, 'crash', '1 s', '{"do": "exit"}')""", [f"{consumer.name}.plain"])
+    try:
+        wait_for("a dead letter", lambda: (True,) in service.sql(runs, [f"%{consumer.name}/crash%"]))
+        consumer.publish(other := Event("other"))
+        consumer.wait_for_effects(other)
+        assert len(consumer.calls()) == 2 and [worker.exit_code for worker in workers].count(None) == 1
+    finally:
+        service.sql("DELETE FROM waljet.timer WHERE aggregate_id = 'crash'")

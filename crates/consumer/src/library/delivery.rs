@@ -293,7 +293,7 @@ fn task_result(task: &mut Task, outcome: DeliveryOutcome) -> WorkerReply {
             ..reply_with(protocol::ReportedOutcome::Failed)
         },
         FailureKind::TimedOut => reply_with(protocol::ReportedOutcome::TimedOut),
-        FailureKind::Rejected => reply_with(protocol::ReportedOutcome::Rejected),
+        FailureKind::Rejected | FailureKind::Poison => reply_with(protocol::ReportedOutcome::Rejected),
         FailureKind::RetryLater { after, pause } => {
             let retry_after_ms = Some(after.as_micros().div_ceil(1000) as u64);
             WorkerReply { retry_after_ms, pause, ..reply_with(protocol::ReportedOutcome::RetryLater) }

@@ -51,7 +51,7 @@ fn lines(events: &[(String, u32)], response: &TaskResponse) -> Vec<String> {
     match (events, response) {
         ([], _) | (_, TaskResponse::Returned | TaskResponse::Lost | TaskResponse::Silence) => Vec::new(),
         (_, TaskResponse::Done) => events.iter().map(|(event, _)| format!("{event}  done")).collect(),
-        ([(event, _)], TaskResponse::Failed(FailureKind::Rejected, reason)) => {
+        ([(event, _)], TaskResponse::Failed(FailureKind::Rejected | FailureKind::Poison, reason)) => {
             vec![format!("{event}  rejected: {reason}")]
         }
         (_, TaskResponse::Failed(FailureKind::RetryLater { after, .. }, _)) => {

@@ -526,7 +526,7 @@ impl<M> Dispatch<M> {
         // With these responses, the handler itself works, so they close its circuit breaker like a success.
         let is_deliberate_failure = matches!(
             outcome.response(),
-            TaskResponse::Failed(FailureKind::RetryLater { .. } | FailureKind::Rejected, _)
+            TaskResponse::Failed(FailureKind::RetryLater { .. } | FailureKind::Rejected | FailureKind::Poison, _)
         );
         // Record the success. If that closes a circuit breaker, retry the events that failed during the outage.
         if (outcome.is_done() || is_deliberate_failure)

@@ -407,7 +407,8 @@ impl<M> KeyedScheduler<M> {
         let location = item.location;
         item.last_tries.get_or_insert_default().add(attempt, now, &failed_try.reason, failed_try.stack.as_deref());
         let next = item.tries.on_failure(&failed_try, context, retries);
-        // All runs of a schedule share an aggregate, so one rejected run would otherwise end the schedule.
+        // All runs of a schedule share an aggregate, so one rejected run would otherwise end the schedule. A run
+        // that crashes workers does end it, because the next one would crash them again.
         let is_passed = retries.on_dead == OnDead::Pass
             || (failed_try.failure == FailureKind::Rejected && is_scheduled_run(&item.message));
         item.reason = Some(failed_try.reason);

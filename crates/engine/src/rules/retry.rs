@@ -117,6 +117,8 @@ pub enum FailureKind {
     TimedOut,
     /// The handler says that the event can never be processed.
     Rejected,
+    /// The event has crashed too many workers. Only a dispatcher decides that, so it is never stored for a long job.
+    Poison,
     /// The handler wants the event again later.
     RetryLater {
         /// The requested delay.
@@ -284,7 +286,8 @@ impl RetryState {
         let is_early = take(&mut self.record.is_early);
         self.record.is_postponed = matches!(failure, FailureKind::RetryLater { .. });
         // A rejection always counts, because it makes a dead letter even in an early retry.
-        let is_attempt = failure == FailureKind::Rejected || !(is_early || self.record.is_postponed);
+        let is_final = matches!(failure, FailureKind::Rejected | FailureKind::Poison);
+        let is_attempt = is_final || !(is_early || self.record.is_postponed);
         self.record.attempts += u32::from(is_attempt);
         // `time_left` is `None` if this try does not spend the budget.
         let retry_for = retries.retry_for.filter(|_| !is_early && !is_outage);
@@ -294,7 +297,7 @@ impl RetryState {
         } else {
             before.is_out_of_time(retries, is_outage)
         };
-        if failure == FailureKind::Rejected || was_last_try {
+        if is_final || was_last_try {
             return RetryDecision::Dead;
         }
         let (must_store, pause) = match (failure, retries.backoff) {

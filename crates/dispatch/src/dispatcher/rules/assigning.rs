@@ -56,7 +56,7 @@ impl<M> Dispatch<M> {
             let poison_reason =
                 events.first().and_then(|work| self.failure_history.poison_reason(&work.key, work.location));
             let Some(reason) = poison_reason else { return true };
-            self.end(*task, TaskResponse::Failed(FailureKind::Rejected, reason));
+            self.end(*task, TaskResponse::Failed(FailureKind::Poison, reason));
             false
         });
         assignments.len() < before

@@ -172,14 +172,14 @@ impl FailureHistory {
         (if deserves_another_worker { FailureKind::Worker } else { failure }, reason)
     }
 
-    /// Counts a crash against an event. Returns `Rejected` for a poison event, `Event` if the crash counts as an
+    /// Counts a crash against an event. Returns `Poison` for a poison event, `Event` if the crash counts as an
     /// attempt, and `Worker` if the event is not blamed.
     fn note_silence(&mut self, FailureSource { key, is_only_suspect, .. }: FailureSource<'_>) -> (FailureKind, String) {
         let silences = self.suspects.entry(stable_hash(key)).or_default();
         silences.add(is_only_suspect);
         self.has_changed = true;
         if let Some(reason) = silences.poison_reason() {
-            (FailureKind::Rejected, reason)
+            (FailureKind::Poison, reason)
         } else if silences.all > 1 && is_only_suspect {
             (
                 FailureKind::Event,
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(failure_history.crash_count("order"), CrashCount::Once);
         assert_eq!(last_attempt(&mut failure_history, &TaskResponse::Silence, false), FailureKind::Event);
         let mut successor = FailureHistory::inherit(failure_history.save());
-        assert_eq!(last_attempt(&mut successor, &TaskResponse::Silence, false), FailureKind::Rejected);
+        assert_eq!(last_attempt(&mut successor, &TaskResponse::Silence, false), FailureKind::Poison);
         failure_history.forget("order");
         assert_eq!(last_attempt(&mut failure_history, &TaskResponse::Silence, false), FailureKind::Worker);
     }
