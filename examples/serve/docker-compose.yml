@@ -6,7 +6,8 @@ services:
         sources: ${CLONE:?}
     init: true
     restart: unless-stopped
-    stop_grace_period: 45s
+    # A handler without a transaction has five minutes, and a call that is killed runs again.
+    stop_grace_period: 315s
     environment:
       DATABASE_URL: ${DATABASE_URL:?}
       WALJET_DELIVER__MASTER_KEY: ${WEBHOOKS_KEY:?}

@@ -73,6 +73,7 @@ services:
       NATS_PASSWORD: orders-worker
     init: true
     restart: unless-stopped
+    stop_grace_period: 45s
     depends_on:
       orders-init: { condition: service_completed_successfully }
 
@@ -111,5 +112,6 @@ services:
       NATS_PASSWORD: shipping-worker
     init: true
     restart: unless-stopped
+    stop_grace_period: 45s
     depends_on:
       shipping-init: { condition: service_completed_successfully }
