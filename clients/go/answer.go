@@ -109,6 +109,8 @@ func levelOf(answer protocol.Answer) slog.Level {
 
 var (
 	detail = regexp.MustCompile(`(?s)\sDETAIL: .*`)
+	// An error that is wrapped with %v has lost its code.
+	invalidInput = regexp.MustCompile(`(?s)invalid input .*`)
 	// From the first quotation mark, in any of the server's languages, to the last one or else to the end.
 	quoted = regexp.MustCompile(`(?s)["'«»](.*["'«»]|.*)`)
 )
@@ -119,15 +121,13 @@ func withoutRowValues(err error) string {
 	if panicked := (*PanicError)(nil); errors.As(err, &panicked) {
 		err, _ = panicked.Value.(error)
 	}
-	code := adapter.SQLState(err)
-	if code != "" {
-		text = detail.ReplaceAllString(text, "")
-	}
+	text = detail.ReplaceAllString(text, "")
+	hidden := func(part string) string { return quoted.ReplaceAllString(part, `"…"`) }
 	// A data exception quotes the value. With 22023, waljet's own functions explain their arguments.
-	if strings.HasPrefix(code, "22") && code != "22023" {
-		text = quoted.ReplaceAllString(text, `"…"`)
+	if code := adapter.SQLState(err); strings.HasPrefix(code, "22") && code != "22023" {
+		return hidden(text)
 	}
-	return text
+	return invalidInput.ReplaceAllStringFunc(text, hidden)
 }
 
 // oneLine returns the text of an error for an operator, in a form that PostgreSQL can store.

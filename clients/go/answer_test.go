@@ -62,3 +62,20 @@ func TestFewerAnswersShareARequestIfTheyHaveStackTraces(t *testing.T) {
 		t.Errorf("%d answers are sent, and %d wait", len(answers), len(working))
 	}
 }
+
+// A wrappingError prints the text of its cause before its frames, as those of github.com/pkg/errors do.
+type wrappingError struct{ cause error }
+
+func (e wrappingError) Error() string { return "reserve: " + e.cause.Error() }
+func (e wrappingError) Unwrap() error { return e.cause }
+
+func (e wrappingError) Format(state fmt.State, _ rune) {
+	fmt.Fprint(state, e.cause, "\nreserve\nshop.reserve\n\tshop.go:7")
+}
+
+func TestAnErrorThatHasLostItsCodeHasNoValueOfARow(t *testing.T) {
+	err := wrappingError{errors.New(`ERROR: invalid input syntax for type integer: "zq" (SQLSTATE 22P02)`)}
+	if text := oneLine(err) + stackOf(err); strings.Contains(text, "zq") || !strings.Contains(text, "shop.go:7") {
+		t.Errorf("the reason and the stack trace are %q", text)
+	}
+}

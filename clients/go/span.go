@@ -2,6 +2,7 @@ package waljet
 
 import (
 	"context"
+	"fmt"
 
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
@@ -38,8 +39,11 @@ func inSpan(ctx context.Context, consumer string, events []Envelope, work func(c
 
 	err := work(ctx)
 	if err != nil && span.IsRecording() && longestPostponement(err) == nil {
-		span.RecordError(err)
-		span.SetStatus(codes.Error, oneLine(err))
+		// RecordError would export the values of rows.
+		reason := oneLine(err)
+		span.AddEvent("exception", trace.WithAttributes(
+			attribute.String("exception.type", fmt.Sprintf("%T", err)), attribute.String("exception.message", reason)))
+		span.SetStatus(codes.Error, reason)
 	}
 	return err
 }

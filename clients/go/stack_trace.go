@@ -25,7 +25,12 @@ func stackOf(err error) string {
 	if !errors.As(err, &detailed) {
 		return ""
 	}
-	return strings.TrimSpace(strings.TrimPrefix(fmt.Sprintf("%+v", detailed), detailed.Error()))
+	stack := strings.TrimPrefix(fmt.Sprintf("%+v", detailed), detailed.Error())
+	// It also has the texts of the wrapped errors. The limit ends a circle of them.
+	for cause, n := error(detailed), 0; cause != nil && n < 100; cause, n = errors.Unwrap(cause), n+1 {
+		stack = strings.ReplaceAll(stack, cause.Error(), withoutRowValues(cause))
+	}
+	return strings.TrimSpace(stack)
 }
 
 var (

@@ -405,8 +405,8 @@ def test_the_handler_continues_the_producers_trace(nats_url: str, url: str) -> N
     assert (parents[0].trace_id, parents[0].span_id) == (span.context.trace_id, span.context.span_id)
 
 
-@pytest.mark.parametrize(("error", "status"), [(waljet.RetryLater(5), "UNSET"), (KeyError("total"), "ERROR")])
-def test_a_later_try_is_no_error_in_a_trace(url: str, error: Exception, status: str) -> None:
+@pytest.mark.parametrize(("error", "status"), [(waljet.RetryLater(5), "UNSET"), (KeyError("a DETAIL: zq"), "ERROR")])
+def test_a_trace_has_no_later_try_as_an_error_and_no_value_of_a_row(url: str, error: Exception, status: str) -> None:
     if not isinstance(trace.get_tracer_provider(), TracerProvider):
         trace.set_tracer_provider(TracerProvider())
     worker, spans = waljet.Worker("w", database := waljet.psycopg.Database(url)), []
@@ -420,7 +420,8 @@ def test_a_later_try_is_no_error_in_a_trace(url: str, error: Exception, status: 
         outbox = Outbox(tx)
         waljet.publish(tx, "a.b", 1)
         outbox.deliver(worker)
-    assert spans[0].status.status_code.name == status
+    assert spans[0].status.status_code.name == status and len(spans[0].events) == (status == "ERROR")
+    assert "zq" not in spans[0].to_json()
 
 
 def test_mistakes_are_refused_before_any_event_is_tried() -> None:

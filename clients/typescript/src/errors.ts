@@ -205,7 +205,9 @@ const QUOTED = /["'«»](?:.*["'«»]|.*)/s;
 /** A data exception (class 22) also quotes the value. With 22023, waljet's own functions explain their arguments. */
 function withoutValues(message: string, code: string | undefined): string {
   const text = (code ? message.replace(STATEMENT, "") : message).replace(/\nparams: .*/s, "").replace(DETAIL, "");
-  return code?.startsWith("22") && code !== "22023" ? text.replace(QUOTED, '"…"') : text;
+  const hidden = (part: string) => part.replace(QUOTED, '"…"');
+  // Without a code, a handler may have copied the server's message into an error of its own.
+  return code?.startsWith("22") && code !== "22023" ? hidden(text) : text.replace(/invalid input .*/s, hidden);
 }
 
 /** Keeps both ends of a text, because Prisma quotes the caller's code before it says what is wrong. */

@@ -67,7 +67,7 @@ export function traced(consumer: string, events: readonly Event[], work: () => P
     try {
       await work();
     } catch (error) {
-      if (!findRetryLater(error)) recordError(span, error);
+      if (!findRetryLater(error)) recordError(span, error, events);
       throw error;
     } finally {
       span.end();
@@ -79,12 +79,16 @@ function spanOf(context: Context): Span | undefined {
   return context.getValue(SPAN) as Span | undefined;
 }
 
-function recordError(span: Span, error: unknown): void {
+/** Records an error as the log has it, without the values of rows and payloads. */
+function recordError(span: Span, error: unknown, events: readonly Event[]): void {
+  const payloads = events.map(({ data }) => data);
+  const message = reason(error, payloads);
   span.setStatus({ code: STATUS_ERROR });
   try {
-    span.recordException(stackLines(error) ? (error as Error) : reason(error));
+    const { name } = error as Error;
+    span.recordException({ name, message, stack: `${name}: ${message}${stackLines(error)}` });
   } catch {
-    // The error has a getter that throws. That must not replace the error itself.
-    span.recordException(reason(error));
+    // The error is null, or has a getter that throws. That must not replace the error itself.
+    span.recordException(message);
   }
 }

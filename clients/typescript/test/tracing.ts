@@ -27,9 +27,10 @@ test("a trace continues from the producer through the handler into the next even
   await context.with(trace.setSpan(context.active(), span), remind);
   assert.deepEqual(await sql(library.url, "SELECT headers FROM waljet.timer"), [{ headers }]);
 
+  const copied = (error: Error) => Promise.reject(new Error(error.message));
   await Dispatcher.with(library, {}, async (dispatcher) => {
     dispatcher.worker.on("order.created", (_, tx) => publish(tx, "invoice.sent", 1));
-    dispatcher.worker.on("order.paid", () => assert.fail("as planned"), { batch: 10 });
+    dispatcher.worker.on("order.paid", (_, tx) => tx.query("SELECT 'zq'::integer").catch(copied), { batch: 10 });
     dispatcher.worker.on("order.sent", () => Promise.reject(new RetryLater(1)));
     dispatcher.worker.on("order.lost", () => {}, { group: 10 });
     await dispatcher.start();
@@ -45,6 +46,8 @@ test("a trace continues from the producer through the handler into the next even
   ]);
   const links = batch?.links.map((link) => link.context.spanId);
   assert.deepEqual([links, batch?.status.code], [[spanId, spanId], SpanStatusCode.ERROR]);
+  assert.match(JSON.stringify(batch?.events), /invalid input syntax/);
+  assert.doesNotMatch(JSON.stringify(batch?.events), /zq/);
   assert.equal(later?.status.code, SpanStatusCode.UNSET);
   assert.deepEqual(
     group.map((span) => span.parentSpanContext?.spanId),

@@ -200,7 +200,11 @@ pub fn error_text(error: &(dyn Error + 'static)) -> String {
         let whole = cause.to_string();
         text = text.replace(&whole, &without_values(&whole, &state));
     }
-    text
+    // A handler may have copied the server's message into an error of its own, which has no SQLSTATE.
+    match text.split_once("invalid input ") {
+        Some((before, rest)) => format!("{before}invalid input {}", without_values(rest, "22P02")),
+        None => text,
+    }
 }
 
 /// Removes the detail of a server's error, such as `Failing row contains …`. A data exception (class 22) also quotes the

@@ -9,6 +9,10 @@ MOST_ERRORS = 32
 
 # From the first quotation mark, in any of the server's languages, to the last one or else to the end.
 QUOTED = re.compile("[\"'«»](.*[\"'«»]|.*)", re.DOTALL)
+# These have no error of the server behind them if a handler or SQLAlchemy has copied its text, or if the connection
+# was lost.
+DETAIL_OR_STATEMENT = re.compile(r"\s(DETAIL: |\[SQL: ).*", re.DOTALL)
+INVALID_INPUT = re.compile("invalid input .*", re.DOTALL)
 
 
 def without_values(error: BaseException) -> str:
@@ -17,12 +21,12 @@ def without_values(error: BaseException) -> str:
     for inner in islice(_related(error), MOST_ERRORS):
         if (message := _message_of_server(inner)) is not None and str(inner):
             text = text.replace(repr(inner), message).replace(str(inner), message)
-    return text
+    return INVALID_INPUT.sub(lambda found: QUOTED.sub('"…"', found[0]), DETAIL_OR_STATEMENT.sub("", text))
 
 
 def for_log(error: BaseException) -> BaseException:
     """Returns the error, or a copy with the same tracebacks if it refers to an error of the database."""
-    if all(_message_of_server(inner) is None for inner in islice(_related(error), MOST_ERRORS)):
+    if not any(map(_may_have_values, islice(_related(error), MOST_ERRORS))):
         return error
     last: BaseException | None = None
     for inner in reversed(list(islice(_related(error, with_suppressed=False), MOST_ERRORS))):
@@ -30,6 +34,10 @@ def for_log(error: BaseException) -> BaseException:
         copy: BaseException = kind(without_values(inner)).with_traceback(inner.__traceback__)
         copy.__cause__, last = last, copy
     return last or error
+
+
+def _may_have_values(error: BaseException) -> bool:
+    return _message_of_server(error) is not None or without_values(error) != str(error)
 
 
 def _related(error: BaseException, *, with_suppressed: bool = True) -> Iterator[BaseException]:

@@ -1,10 +1,11 @@
 """Continues the producer's trace in the worker, if OpenTelemetry is installed."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 
-from ._errors import postponement
+from ._errors import describe, postponement
 from ._event import Event
+from ._row_values import for_log
 
 try:
     from opentelemetry import context, propagate, trace
@@ -42,24 +43,27 @@ def span(consumer: str, events: Sequence[Event]) -> AbstractContextManager[objec
         spans = (trace.get_current_span(producer).get_span_context() for producer in producers)
         parent, links = context.Context(), [trace.Link(other) for other in spans if other.is_valid]
     name = f"process {events[0].type}"
-    return _without_postponements(
-        _tracer.start_as_current_span(name, parent, trace.SpanKind.CONSUMER, attributes, links)
+    kind = trace.SpanKind.CONSUMER
+    return _with_errors(
+        _tracer.start_as_current_span(
+            name, parent, kind, attributes, links, record_exception=False, set_status_on_exception=False
+        )
     )
 
 
 @contextmanager
-def _without_postponements(current: AbstractContextManager[object]) -> Iterator[None]:
-    """Raises `RetryLater` only after the span has ended, since it is no error."""
-    with current:
+def _with_errors(current: AbstractContextManager[trace.Span]) -> Iterator[None]:
+    """Records an error as the log has it, without the values of rows. `RetryLater` is no error."""
+    with current as started:
         try:
             yield
         except Exception as error:
-            if not postponement(error):
-                raise
-            wish = error
-        else:
-            return
-    raise wish
+            if started.is_recording() and not postponement(error):
+                started.set_status(trace.StatusCode.ERROR, describe(error))
+                # An error that cannot be printed must not be replaced by that failure.
+                with suppress(Exception):
+                    started.record_exception(for_log(error))
+            raise
 
 
 def _records_nothing() -> bool:
