@@ -446,12 +446,11 @@ BEGIN
                     'has a wildcard that waljet does not know; write * for any characters, as in order.*'
                 WHEN given ~ '^[.]|^[^.]*[.]$' THEN
                     'has nothing on one side of its dot; write * for any characters, as in order.*'
-            END AS refusal, CASE
                 WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
                     'begins or ends with a space; remove that character'
                 WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
                     'itself; if one type really has the separator, write * in its place'
-            END AS warning
+            END AS refusal
             FROM unnest(NEW.events COLLATE "C") given, encode(convert_to(given, 'UTF8'), 'hex') hex
             WHERE (given = ANY (OLD.events)) IS NOT TRUE
         LOOP
@@ -459,9 +458,6 @@ BEGIN
                 RAISE check_violation USING COLUMN = 'events', CONSTRAINT = 'events_can_match_a_type',
                     MESSAGE = format('events of target "%s": the type %s %s',
                         left(NEW.name, 200), to_json(left(judged.given, 300)), judged.refusal);
-            ELSIF judged.warning IS NOT NULL THEN
-                RAISE WARNING 'events of target "%": the type % %',
-                    left(NEW.name, 200), to_json(left(judged.given, 300)), judged.warning;
             END IF;
         END LOOP;
     END IF;

@@ -43,17 +43,14 @@ def test_a_generated_value_arrives_equal_or_the_caller_is_told(consumer: Consume
     assert int(arrived) > COUNT / 2 and int(refused) > 0
 
 
-def test_a_type_that_matches_no_event_ends_the_worker(consumer: Consumer, libraries: list[Program]) -> None:
-    variables = {"WORKER_HANDLERS": json.dumps([{"on": "order.>"}])}
+@pytest.mark.parametrize("pattern", ["order.>", "order.created, order.paid"])
+def test_a_type_that_matches_no_event_ends_the_worker(
+    consumer: Consumer, libraries: list[Program], pattern: str
+) -> None:
+    variables = {"WORKER_HANDLERS": json.dumps([{"on": pattern}])}
     for worker in [consumer.start(program, wait=False, variables=variables) for program in libraries]:
-        assert worker.wait() != 0 and "order.>" in worker.log.read_text(), worker.name
-    assert consumer.service.sql("SELECT name FROM waljet.consumer_type WHERE pattern = 'order.>'") == []
-
-
-def test_a_type_with_a_comma_is_declared_with_a_warning(consumer: Consumer, libraries: list[Program]) -> None:
-    for program in libraries:
-        kind = f"Paid, {program.name}"
-        assert kind in consumer.start(program, kinds=[kind]).log.read_text()
+        assert worker.wait() != 0 and pattern in worker.log.read_text(), worker.name
+    assert consumer.service.sql("SELECT name FROM waljet.consumer_type WHERE pattern = %s", [pattern]) == []
 
 
 def test_publish_warns_of_the_event_that_the_relay_cannot_store(caplog: pytest.LogCaptureFixture) -> None:

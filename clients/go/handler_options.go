@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"regexp"
 	"time"
-
-	"example.com/waljet/internal/values"
 )
 
 // A HandlerOption is an option of [On] and its relatives.
@@ -109,7 +107,7 @@ func Limit(name string) HandlerOption {
 	return handlerOption(func(s *handlerSettings) error {
 		s.limit = name
 		if likeARate.MatchString(name) {
-			values.WarnOnce("Limit is %.80q, which is only a name and limits nothing; for a rate, use waljet.Rate", name)
+			return fmt.Errorf("the Limit is %.80q, which is only a name and limits nothing; for a rate, use waljet.Rate", name)
 		}
 		return checkRange("the length of the name of Limit", len(name), 1, 200)
 	})

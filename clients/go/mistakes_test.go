@@ -26,15 +26,17 @@ func TestAnEventThatTheStreamCannotStoreIsWrittenWithAWarning(t *testing.T) {
 	wantEqual(t, warnings.count("scan.fits"), 0)
 }
 
-func TestATypeOrATimeThatMeansSomethingElseGetsAWarning(t *testing.T) {
-	s, warnings := pgxShop(t), watchWarnings(t)
-	s.publish(s.tx, "order.>", "order.a>b", "cart.Cart.filled", "cart.cart")
-	for eventType, every := range map[string]string{"rent.due": "1 Month", "rent.paid": "1M"} {
-		message := waljet.Message{Type: eventType, AggregateID: "1", Headers: map[string]string{"Event-Type": "due"}}
-		must(s.schedule(t.Context(), s.tx, message, waljet.Timing{Every: every}))
-	}
-	for _, words := range []string{"wildcard", "first part once", "changes the type", "M means minutes"} {
-		wantEqual(t, warnings.count(words), 1)
+func TestATimeThatMeansSomethingElseIsRefused(t *testing.T) {
+	s := pgxShop(t)
+	s.publish(s.tx, "order.a>b", "cart.cart")
+	message := waljet.Message{Type: "rent.due", AggregateID: "1", Headers: map[string]string{"Event-Type": "due"}}
+	must(s.schedule(t.Context(), s.tx, message, waljet.Timing{Every: "1 Month"}))
+	for reason, timing := range map[string]waljet.Timing{
+		"M means minutes":     {Every: "1M"},
+		"the time since 1970": {Delay: time.Duration(time.Now().UnixNano())},
+	} {
+		_, err := s.schedule(t.Context(), s.tx, message, timing)
+		wantError(t, wantType[*waljet.InvalidError](t, err), reason)
 	}
 }
 

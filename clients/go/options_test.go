@@ -137,19 +137,17 @@ func TestTheSharedRatesReachTheDispatcher(t *testing.T) {
 	}
 }
 
-func TestALimitThatLooksLikeARateGetsOneWarning(t *testing.T) {
-	warningsFor := func(name string) int {
-		warnings, s := watchWarnings(t), newStage(t)
+func TestALimitThatLooksLikeARateIsRefused(t *testing.T) {
+	declare := func(name string) error {
+		s := newStage(t)
 		s.on("a.b", succeed, waljet.Limit(name))
-		s.on("a.c", succeed, waljet.Limit(name))
-		wantEqual(t, s.worker.Declare(t.Context()), nil)
-		return warnings.count("use waljet.Rate")
+		return s.worker.Declare(t.Context())
 	}
 	for _, name := range readShared().Limits.Accepted {
-		wantEqual(t, warningsFor(name), 0)
+		wantEqual(t, declare(name), nil)
 	}
-	for _, example := range readShared().Limits.Warned {
-		wantEqual(t, warningsFor(example.Text), 1)
+	for _, example := range readShared().Limits.Refused {
+		wantError(t, declare(example.Text), "use waljet.Rate")
 	}
 }
 

@@ -102,6 +102,10 @@ func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {
 	}
 	for reason, spoil := range map[string]func(*waljet.Message){
 		"two parts with a dot":  func(m *waljet.Message) { m.Type = "created" },
+		"without a wildcard":    func(m *waljet.Message) { m.Type = "order.>" },
+		"first part once":       func(m *waljet.Message) { m.Type = "cart.Cart.filled" },
+		"at its ends":           func(m *waljet.Message) { m.Type = " order.created" },
+		"changes the type":      header("Event-Type", "paid"),
 		"is empty":              func(m *waljet.Message) { m.AggregateID = "" },
 		"more than white space": func(m *waljet.Message) { m.AggregateID = " \u00a0" },
 		"line break":            func(m *waljet.Message) { m.AggregateID = "1\n" },
@@ -128,30 +132,17 @@ func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {
 	wantEqual(t, len(s.outbox.Events()), 0)
 }
 
-func TestAnUnusualMessageIsPublishedWithOneWarning(t *testing.T) {
-	s := pgxShop(t)
-	for reason, change := range map[string]func(*waljet.Message){
-		"white space at its ends": func(m *waljet.Message) { m.Type = " order.created" },
-		"use a []byte":            func(m *waljet.Message) { m.Data = []string{"\xff"} },
-	} {
-		warnings, message := watchWarnings(t), waljet.Message{Type: "order.created", AggregateID: "1"}
-		change(&message)
-		must(s.publishMany(t.Context(), s.tx, []waljet.Message{message, message}))
-		wantEqual(t, warnings.count(reason), 1)
-	}
-	wantEqual(t, len(s.outbox.Events()), 4)
+func TestAStringThatIsNoUTF8IsPublishedWithOneWarning(t *testing.T) {
+	s, warnings := pgxShop(t), watchWarnings(t)
+	message := waljet.Message{Type: "order.created", AggregateID: "1", Data: []string{"\xff"}}
+	must(s.publishMany(t.Context(), s.tx, []waljet.Message{message, message}))
+	wantEqual(t, []int{warnings.count("use a []byte"), len(s.outbox.Events())}, []int{1, 2})
 }
 
 func TestAnUnusualTimeIsTakenWithAWarning(t *testing.T) {
-	s := pgxShop(t)
-	for reason, timing := range map[string]waljet.Timing{
-		"3600 * time.Second":  {Delay: 3600},
-		"the time since 1970": {Delay: time.Duration(time.Now().Unix()) * time.Second},
-	} {
-		warnings := watchWarnings(t)
-		must(s.schedule(t.Context(), s.tx, waljet.Message{Type: "order.overdue", AggregateID: "1"}, timing))
-		wantEqual(t, warnings.count(reason), 1)
-	}
+	s, warnings := pgxShop(t), watchWarnings(t)
+	must(s.schedule(t.Context(), s.tx, waljet.Message{Type: "order.overdue", AggregateID: "1"}, waljet.Timing{Delay: 3600}))
+	wantEqual(t, warnings.count("3600 * time.Second"), 1)
 	pause := waljet.Pause(time.Duration(time.Now().Add(time.Hour).UnixNano())).(*waljet.RetryLaterError)
 	wantEqual(t, pause.After > 0 && pause.After <= time.Hour, true)
 }

@@ -2760,12 +2760,11 @@ BEGIN
                     'has a wildcard that waljet does not know; write * for any characters, as in order.*'
                 WHEN given ~ '^[.]|^[^.]*[.]$' THEN
                     'has nothing on one side of its dot; write * for any characters, as in order.*'
-            END AS refusal, CASE
                 WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
                     'begins or ends with a space; remove that character'
                 WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
                     'itself; if one type really has the separator, write * in its place'
-            END AS warning
+            END AS refusal
             FROM unnest(NEW.events COLLATE "C") given, encode(convert_to(given, 'UTF8'), 'hex') hex
             WHERE (given = ANY (OLD.events)) IS NOT TRUE
         LOOP
@@ -2773,9 +2772,6 @@ BEGIN
                 RAISE check_violation USING COLUMN = 'events', CONSTRAINT = 'events_can_match_a_type',
                     MESSAGE = format('events of target "%s": the type %s %s',
                         left(NEW.name, 200), to_json(left(judged.given, 300)), judged.refusal);
-            ELSIF judged.warning IS NOT NULL THEN
-                RAISE WARNING 'events of target "%": the type % %',
-                    left(NEW.name, 200), to_json(left(judged.given, 300)), judged.warning;
             END IF;
         END LOOP;
     END IF;
@@ -3651,7 +3647,7 @@ END
 $$;
 
 -- Returns why a timer is refused at the call that sets it, or NULL. An operator can lower the limit in the constraint
--- of the outbox, and that limit holds for timers, too. What only looks like a mistake gets one warning in a session.
+-- of the outbox, and that limit holds for timers, too.
 CREATE OR REPLACE FUNCTION waljet.new_timer_fault(timer waljet.timer) RETURNS text
     LANGUAGE plpgsql VOLATILE
     SET search_path = pg_catalog, pg_temp
@@ -3661,8 +3657,6 @@ DECLARE
     space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
     type constant text := concat_ws('.', timer.aggregate_type, timer.event_type);
     fault constant text := waljet.timer_fault(timer);
-    warned constant text := coalesce(current_setting('waljet.timer_warnings', true), '');
-    warning text;
     bytes bigint;
     most numeric;
 BEGIN
@@ -3673,13 +3667,9 @@ BEGIN
         RETURN 'due_at is in 1970, like a delay or a number in the wrong unit; expected a time such as now() + '
             'interval ''1 day''';
     ELSIF encode(convert_to(type, 'UTF8'), 'hex') COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
-        warning := 'its type begins or ends with a space';
+        RETURN 'its type begins or ends with a space, so no handler would get it; remove that character';
     ELSIF timer.due_at >= '10000-01-01 00:00+00' THEN
-        warning := 'due_at is after the year 9999; to_timestamp takes seconds, not milliseconds';
-    END IF;
-    IF strpos(warned, warning) = 0 THEN
-        PERFORM set_config('waljet.timer_warnings', warned || warning, false);
-        RAISE WARNING 'timer %: %', to_json(left(type, 100)), warning;
+        RETURN 'due_at is after the year 9999; to_timestamp takes seconds, not milliseconds';
     END IF;
     bytes := octet_length(concat(timer.aggregate_type, timer.aggregate_id, timer.event_type, timer.tenant_id))::bigint
         + octet_length(coalesce(timer.headers::text, '{}')) + coalesce(octet_length(timer.payload::text), 0);

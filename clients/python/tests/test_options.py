@@ -48,7 +48,7 @@ def examples(option: dict[str, Any]) -> tuple[list[object], list[object]]:
             least, most = option["least"], option["most"]
             return [least / 1000, most / 1000], [(least - 1) / 1000, (most + 1) / 1000, "10", True, float("nan")]
         case "flag":
-            return [False, True], ["false"]
+            return [False, True], ["false", "disabled"]
         case "choice":
             return option["choices"], ["other", option["choices"][0].upper()]
         case "rate":
@@ -82,7 +82,7 @@ def test_patterns_and_names(section: str, argument: str, warned) -> None:
     for text in SHARED[section]["accepted"]:
         worker_with(**{argument: text})
         assert not warned()
-    for example in SHARED[section]["warned"]:
+    for example in SHARED[section].get("warned", ()):
         worker_with(**{argument: example["text"]})
         assert re.search(WORDS[example["rule"]], warned())
     for example in SHARED[section]["refused"]:
@@ -100,19 +100,12 @@ def test_a_rate_keeps_its_meaning() -> None:
         )
 
 
-def test_a_text_that_does_not_say_false_turns_a_switch_on(warned) -> None:
-    assert worker_with(worker={"inbox": "enabled"})._settings.inbox
-    assert "counts as True" in warned()
-
-
-def test_a_limit_that_looks_like_a_rate_gets_one_warning(warned) -> None:
+def test_a_limit_that_looks_like_a_rate_is_refused() -> None:
     for name in SHARED["limits"]["accepted"]:
         worker_with(handler={"limit": name})
-        assert not warned()
-    for name in (example["text"] for example in SHARED["limits"]["warned"]):
-        for _ in range(2):
-            worker_with(handler={"limit": name})
-        assert f"limit is {name!r}" in warned()
+    for example in SHARED["limits"]["refused"]:
+        with pytest.raises(ValueError, match="limits nothing"):
+            worker_with(handler={"limit": example["text"]})
 
 
 @pytest.mark.parametrize(

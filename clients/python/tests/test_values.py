@@ -5,6 +5,7 @@ import dataclasses
 import decimal
 import enum
 import ipaddress
+import logging
 import re
 import time
 import uuid
@@ -23,6 +24,7 @@ from pydantic_core import PydanticCustomError
 
 import waljet
 from waljet._errors import describe
+from waljet._log import log
 from waljet.psycopg import Database
 from waljet.testing import Outbox
 
@@ -237,30 +239,22 @@ def test_a_decimal_gets_all_digits_of_a_number(tx, base: str) -> None:
 
 
 def test_what_is_no_id_is_refused(tx) -> None:
-    others = [2.0**53, (1, object()), [1], {"id": 1}, uuid.uuid4, int]
+    others = [2.0**53, (1, object()), [1], {"id": 1}, uuid.uuid4, int, True, b"42", (42,), KeyError(1)]
     others += [float("nan"), float("inf"), decimal.Decimal("NaN"), SecretStr("a"), sa.column("id"), F("id")]
     for value in others:
         for arguments in {"aggregate_id": value}, {"tenant_id": value}, {"key": value, "delay": 1}:
             with pytest.raises(TypeError, match="expected a string, a number or a UUID"):
                 waljet.publish(tx, "order.created", **{"aggregate_id": 1} | arguments)
+    with pytest.raises(TypeError, match=r"pass its \.value"):
+        waljet.publish(tx, "order.created", Step.FIRST)
     with pytest.raises(ValueError, match="more than blanks"):
         waljet.publish(tx, "order.created", " ")
 
 
-def test_an_unusual_id_or_type_keeps_its_text_and_gets_a_warning(tx, warned) -> None:
-    for value in True, b"42", (42,), KeyError(1), Step.FIRST:
-        outbox = Outbox(tx)
-        waljet.publish(tx, "order.created", value)
-        assert outbox.events()[0].aggregate_id == str(value)
-        assert "expected a string, a number or a UUID" in warned()
-    waljet.publish(tx, " order.created", 1)
-    assert "white space" in warned()
-
-
-def test_a_time_that_seems_to_have_the_wrong_unit_gets_a_warning(tx, warned) -> None:
+def test_a_time_that_seems_to_have_the_wrong_unit_is_refused_or_understood(tx, warned) -> None:
     soon = time.time() + 3600
-    waljet.publish(tx, "order.overdue", 1, delay=soon)
-    assert "looks like a timestamp" in warned()
+    with pytest.raises(ValueError, match="looks like a timestamp"):
+        waljet.publish(tx, "order.overdue", 1, delay=soon)
     with pytest.raises(ValueError, match="wrong unit"):
         waljet.publish(tx, "order.overdue", 1, at=datetime.fromtimestamp(soon / 1000, UTC))
     for value in soon, int(soon), str(int(soon)):
@@ -335,3 +329,13 @@ def test_so_has_that_of_a_handler_which_checks_the_payload_itself() -> None:
         Signup.model_validate({"total": "zq"})
     assert describe(error.value).startswith("ValidationError: total: Input should be a valid integer")
     assert "zq" not in describe(error.value)
+
+
+def test_an_error_without_a_code_has_no_value_of_a_row_either(caplog: pytest.LogCaptureFixture) -> None:
+    for error in (
+        sa.exc.OperationalError("INSERT", {"token": "zq"}, psycopg.OperationalError("the connection is lost")),
+        sa.exc.PendingRollbackError("Original exception was: violates not-null\nDETAIL:  Failing row contains (zq)."),
+        waljet.Rejected('invalid input syntax for type integer: "zq"'),
+    ):
+        log(logging.ERROR, "billing", describe(error), error)
+    assert len(caplog.records) == 3 and "connection is lost" in caplog.text and "zq" not in caplog.text

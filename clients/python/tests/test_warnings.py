@@ -1,9 +1,10 @@
-"""A call that looks like a mistake has its effect, and gets a warning."""
+"""A mistake that changes the event is refused. A call that only looks like one gets a warning."""
 
 import asyncio
 from datetime import datetime, timedelta, timezone
 
 import psycopg
+import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
@@ -38,12 +39,14 @@ def test_a_type_or_a_time_that_means_something_else(url: str, warned) -> None:
             ("order.>", {}, "wildcard"),
             ("order.Order.created", {}, "first part once"),
             ("order.created", {"headers": {"Event-Type": "paid"}}, "changes the type"),
-            ("order.late", {"delay": 86_400_000}, "1000 days"),
+            (" order.created", {}, "white space"),
             ("order.late", {"at": as_of_pytz}, "pytz"),
             ("invoice.due", {"every": "1M"}, "M means minutes"),
         ]:
-            waljet.publish(tx, kind, 1, **options)
-            assert words in warned(), kind
+            with pytest.raises(ValueError, match=words):
+                waljet.publish(tx, kind, 1, **options)
+        waljet.publish(tx, "order.late", 1, delay=86_400_000)
+        assert "1000 days" in warned()
         waljet.publish(tx, "order.order", 1, headers={"Event-Type": "order"}, every="1 Month")
         waljet.publish(tx, "order.orders.a>b", 1, delay=timedelta(seconds=30_000))
         assert warned() == ""

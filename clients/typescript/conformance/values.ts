@@ -45,8 +45,8 @@ function id(): Sample {
 }
 
 function oddValue(): Sample {
-  const containers = [new Map([["a", 1]]), new Set([1]), Promise.resolve(1), new Error("no")];
-  const lossy = pick([new Uint8Array(1), /a/, Number.NaN, Infinity, new Date(Number.NaN)]);
+  const containers = [new Map([["a", 1]]), new Set([1]), Promise.resolve(1), new Error("no"), new Uint8Array(1), /a/];
+  const lossy = pick([Number.NaN, Infinity, new Date(Number.NaN)]);
   // As a member, it arrives as JSON writes it. test/values.ts requires the warning, which comes only once.
   return pick([usual({ lossy }, JSON.parse(JSON.stringify({ lossy }))), odd(pick([...containers, "\0", "\ud83d"]))]);
 }

@@ -46,7 +46,9 @@ export function dueTime(options: TimerOptions): DueTime {
     throw new TypeError(`option ${timerOption(options)} is only for a timer, expected delay or at beside it`);
   }
   if (isTimestamp(checkDelay("option delay", delay))) {
-    warnOnce("option delay looks like a timestamp, expected the milliseconds from now: for a point in time, set at");
+    throw new RangeError(
+      "option delay looks like a timestamp, expected the milliseconds from now: for a point in time, set at",
+    );
   }
   return { sql: "clock_timestamp() + $1::text::float8 * interval '1 ms'", value: String(delay) };
 }
@@ -94,7 +96,9 @@ function countsDays(interval: string): boolean {
 function intervalText(every: unknown): string {
   warnOfSeconds("option every", every);
   if (typeof every === "string" && /\d *M(?![A-Za-z])/.test(every)) {
-    warnOnce(`option every is ${describe(every)}, in which M means minutes, expected "minutes" or "months"`);
+    throw new RangeError(
+      `option every is ${describe(every)}, in which M means minutes, expected "minutes" or "months"`,
+    );
   }
   if (typeof every === "string" && /^(?: *\d+(?:\.\d+)? *[a-z]+)+ *$/i.test(every)) return every;
   if (typeof every === "number" && every >= 1000 && every <= LONGEST_DELAY) return `${every / 1000} seconds`;
@@ -115,11 +119,9 @@ export function isTimestamp(milliseconds: number): boolean {
 /** The clocks of the database and of this machine can differ by so many milliseconds. */
 const CLOCK_SKEW = 5000;
 
-/** Whether the event would be published at once, although these values ask for a later time if they are options. */
-export function asksForLater({ delay, at, every }: { delay?: unknown; at?: unknown; every?: unknown }): boolean {
-  if (every !== undefined) return true;
+export function isInFuture(at: unknown): boolean {
   const time = isDate(at) || typeof at === "string" ? new Date(at).getTime() : at;
-  return (typeof delay === "number" && delay > 0) || (typeof time === "number" && time > Date.now() + CLOCK_SKEW);
+  return typeof time === "number" && time > Date.now() + CLOCK_SKEW;
 }
 
 const LONGEST_DELAY = 100 * 365.25 * 24 * 3600 * 1000;

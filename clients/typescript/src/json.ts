@@ -15,7 +15,8 @@ export function payloadOf(type: string, data: unknown): string | null {
     const loss = lossOf(value, original);
     if (!loss) return;
     const message = `${placeOf(key)} of ${type} is ${loss}`;
-    if (isMistake(value, original, value === data)) throw new TypeError(message);
+    // NaN and an invalid Date depend on the data, so they must not fail the transaction.
+    if (typeof value !== "number" && value !== null) throw new TypeError(message);
     warning ??= message;
   });
   if (warning) warnOnce(warning);
@@ -24,12 +25,6 @@ export function payloadOf(type: string, data: unknown): string | null {
 
 export function isThenable(value: unknown): boolean {
   return typeof (value as { then?: unknown } | null | undefined)?.then === "function";
-}
-
-/** Other losses only get a warning. NaN depends on the data, and a member such as a cache may be one that nobody needs. */
-function isMistake(value: unknown, original: unknown, isWholePayload: boolean): boolean {
-  if (isWholePayload && (typeof value === "function" || typeof value === "symbol")) return true;
-  return isThenable(original) || isMap(value) || isSet(value) || isNativeError(value);
 }
 
 /** Only names of fields are shown. An index or an id would make a new warning each time. */

@@ -1,5 +1,5 @@
 import { describe } from "./errors.js";
-import { warnOfSeconds, warnOnce } from "./warnings.js";
+import { warnOfSeconds } from "./warnings.js";
 
 /** After so many milliseconds without a request, the dispatcher gives a worker up. */
 export const DEFAULT_MAX_SILENCE = 6000;
@@ -40,7 +40,9 @@ const LIKE_A_RATE = /^\s*\d[\d.]*\s*(?:\/|per\b)\s*\d*\s*(s|sec|second|m|min|min
 
 export function checkLimitName(name: string): string {
   if (typeof name === "string" && LIKE_A_RATE.test(name)) {
-    warnOnce(`option limit is ${describe(name)}, which is only a name and limits nothing: for a rate, set option rate`);
+    throw new TypeError(
+      `option limit is ${describe(name)}, which is only a name and limits nothing: for a rate, set option rate`,
+    );
   }
   if (typeof name === "string" && name !== "" && Buffer.byteLength(name) <= 200 && !/\p{Cs}/u.test(name)) return name;
   throw new TypeError(
@@ -58,7 +60,5 @@ export function checkLimit(option: keyof typeof LIMITS, value: number): number {
 /** For a flag that plain JavaScript may give any value. A text comes from a variable, and "false" would mean true. */
 export function checkSwitch(option: string, value: unknown): void {
   if (typeof value !== "string" || /^(?:|1|true|yes|on)$/i.test(value)) return;
-  const complaint = `option ${option} is ${describe(value)}, expected true or false`;
-  if (/^(?:0|f|false|n|no|off)$/i.test(value.trim())) throw new TypeError(complaint);
-  warnOnce(`${complaint}; it counts as true`);
+  throw new TypeError(`option ${option} is ${describe(value)}, expected true or false`);
 }

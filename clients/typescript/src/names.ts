@@ -18,10 +18,6 @@ const MISTAKES_OF_PATTERNS: [mistake: RegExp, expected: string][] = [
   [CONTROL_CHARACTER, "one without a line break or another control character"],
   [/(^|\.)[>#%](\.|$)/, '* as the wildcard, which stands for any characters, as in "order.*"'],
   [/^\.|^[^.]*\.$/, 'a text on both sides of the dot, as in "order.*" or "*.created"'],
-];
-
-/** A real type can have these forms, as `Shop.Paid, Shop` has. */
-const UNUSUAL_PATTERNS: [form: RegExp, expected: string][] = [
   [SPACE_AT_AN_END, "one without white space at its beginning and its end"],
   // The name of a generic class, such as Pair<A, B>, is no list.
   [
@@ -59,9 +55,6 @@ export function checkPatterns(types: readonly string[]): void {
     if (Buffer.byteLength(type) > 255) throw new RangeError(`${found}, expected 1 to 255 bytes`);
     for (const [mistake, expected] of MISTAKES_OF_PATTERNS) {
       if (mistake.test(type)) throw new TypeError(`${found}, expected ${expected}`);
-    }
-    for (const [form, expected] of UNUSUAL_PATTERNS) {
-      if (form.test(type)) warnOnce(`${found}, expected ${expected}`);
     }
   }
 }

@@ -31,7 +31,7 @@ export const COLUMNS = "id, aggregate_type, event_type, aggregate_id, payload, h
 /** The values of `COLUMNS`, as text. */
 export type OutboxRow = [id: string, ...others: (string | null)[]];
 
-const UNUSUAL_TYPES: [form: RegExp, expected: string][] = [
+const MISTAKES_OF_TYPES: [form: RegExp, expected: string][] = [
   [SPACE_AT_AN_END, "one without white space at its ends"],
   [/(^|\.)[*>#%](\.|$)/, "one without a wildcard, since only handlers have patterns"],
   [/^([^.]+)\.\1\./i, "its first part once, since handlers get it only once"],
@@ -41,15 +41,17 @@ export function toRow(event: NewEvent, traceHeaders: Record<string, string>): Ou
   const { type, data, tenantId = null, schemaVersion, headers } = event;
   const { aggregateType, eventType, aggregateId } = checkAddress(type, event.aggregateId);
   // Only here, since `cancel` has to reach every timer that waits.
-  for (const [form, expected] of UNUSUAL_TYPES) {
-    if (form.test(type)) warnOnce(`the event's type is ${JSON.stringify(type)}, expected ${expected}`);
+  for (const [form, expected] of MISTAKES_OF_TYPES) {
+    if (form.test(type)) throw new TypeError(`the event's type is ${JSON.stringify(type)}, expected ${expected}`);
   }
   if (/^ +$/.test(aggregateId)) throw new TypeError("aggregateId is only blanks, expected a string or a number");
   const tenant = tenantId === null ? null : checkTenant(tenantId);
   const allHeaders = { ...traceHeaders, ...checkHeaders(headers ?? {}) };
   for (const name of ["Aggregate-Type", "Event-Type"]) {
     if (![type, aggregateType, eventType].includes(headers?.[name] ?? type)) {
-      warnOnce(`header ${name} of ${type} changes the type that handlers get, expected a name such as X-${name}`);
+      throw new TypeError(
+        `header ${name} of ${type} changes the type that handlers get, expected a name such as X-${name}`,
+      );
     }
   }
   checkSize([type, aggregateId, tenant, ...Object.entries(allHeaders).flat()]);

@@ -1,12 +1,12 @@
 import { channel } from "node:diagnostics_channel";
 import { isDate } from "node:util/types";
 import { warnOfPublishingAlone } from "./alone.js";
-import { asksForLater, TIMER_OPTIONS, type TimerOptions, timerOption } from "./due-time.js";
+import { isInFuture, TIMER_OPTIONS, type TimerOptions, timerOption } from "./due-time.js";
 import { describe, reason, SQLSTATE, sqlstate } from "./errors.js";
 import { isThenable } from "./json.js";
 import { warnOfTooLarge } from "./message-size.js";
 import { COLUMNS, type EventDetails, type Id, type NewEvent, type OutboxRow, toRow } from "./new-event.js";
-import { unknownMember, warnOfUnknownOption } from "./options.js";
+import { checkMembers, checkOptionNames } from "./options.js";
 import { type Queryable, query, type Sender, senderOf } from "./sql.js";
 import { newTimer, schedule } from "./timers.js";
 import { traceHeaders } from "./tracing.js";
@@ -61,15 +61,15 @@ export async function publish(
   given?: PublishOptions,
 ): Promise<string> {
   const options = optionsOf(given);
-  if (given === undefined && isOptionsOfTimer(data)) {
+  if (given === undefined && looksLikeOptions(data)) {
     throw new TypeError(
-      `the data of ${type} looks like the options of a timer, but the event would be published at once. For a timer, write ` +
-        "publish(tx, type, id, null, { delay }); if it is the data, pass {} as the last argument",
+      `the data of ${type} looks like the options of publish, which would have no effect there. Pass them after the ` +
+        "data, as in publish(tx, type, id, null, { delay }); if it is the data, pass {} as the last argument",
     );
   }
   // Nothing is awaited before the insert. If the caller forgets `await`, its COMMIT would otherwise come first.
   const [sender, table] = [senderOf(tx), quoteTable(options.table)];
-  warnOfUnknownOption("publish", options, OPTIONS);
+  checkOptionNames("publish", options, OPTIONS);
   const row = toRow({ ...options, type, aggregateId, data }, traceHeaders());
   const timer = timerOption(options) && newTimer(row, options);
   if (sender.isOutsideTransaction && !options.alone) warnOfPublishingAlone(publish);
@@ -94,11 +94,10 @@ export async function publishMany(
   refuseTimer("the options", options);
   const rows = [...events].map((event, index) => {
     refuseTimer(`event ${index}`, event);
-    const complaint = unknownMember(`event ${index}`, event, EVENT_MEMBERS);
-    if (complaint) throw new TypeError(complaint);
+    checkMembers(`event ${index}`, event, EVENT_MEMBERS);
     return toRow(event, trace);
   });
-  warnOfUnknownOption("publishMany", options, MANY_OPTIONS);
+  checkOptionNames("publishMany", options, MANY_OPTIONS);
   if (rows.length === 0) return [];
   if (sender.isOutsideTransaction && !options.alone) warnOfPublishingAlone(publishMany);
   await query(sender, `INSERT INTO ${table} (${COLUMNS}) ${MANY_ROWS}`, [JSON.stringify(rows)]).catch(explainColumns);
@@ -128,9 +127,15 @@ function optionsOf(given: PublishOptions | undefined): PublishOptions {
   );
 }
 
-function isOptionsOfTimer(data: unknown): boolean {
-  if (typeof data !== "object" || data === null) return false;
-  return asksForLater(data) && Object.keys(data).every((name) => OPTIONS.includes(name));
+/** Payloads also have these members, so one of them alone is no sign of a mistake. */
+const EVERYDAY_OPTIONS = ["at", "key", "table", "zone", "replace"];
+
+/** It goes by the names where it can, so that the first call fails, and not one with unusual values. */
+function looksLikeOptions(data: unknown): boolean {
+  if (typeof data !== "object" || data === null || Symbol.iterator in data) return false;
+  const names = Object.keys(data);
+  if (!names.every((name) => OPTIONS.includes(name))) return false;
+  return names.some((name) => !EVERYDAY_OPTIONS.includes(name)) || isInFuture((data as TimerOptions).at);
 }
 
 /** A mere warning would send the events at once. */

@@ -4,7 +4,7 @@ import { channel } from "node:diagnostics_channel";
 import { dueTime, rhythm, type TimerOptions } from "./due-time.js";
 import { describe, reason, SQLSTATE, sqlstate } from "./errors.js";
 import { checkAddress, checkTenant, type EventDetails, type Id, type OutboxRow } from "./new-event.js";
-import { warnOfUnknownOption } from "./options.js";
+import { checkOptionNames } from "./options.js";
 import { type Queryable, query, type Sender, senderOf } from "./sql.js";
 import { warnOnce } from "./warnings.js";
 
@@ -36,7 +36,7 @@ export async function cancel(
   const sender = senderOf(tx);
   if (typeof options !== "object")
     throw new TypeError('expected options such as { key: "first" } as the last argument');
-  warnOfUnknownOption("cancel", options, ["key", "tenantId"]);
+  checkOptionNames("cancel", options, ["key", "tenantId"]);
   const values = [type, checkAddress(type, aggregateId).aggregateId, checkKey(options.key)];
   const { tenantId = null } = options;
   if (tenantId !== null) values.push(checkTenant(tenantId));

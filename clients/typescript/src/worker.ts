@@ -12,7 +12,7 @@ import { checkLimit, checkStream, checkSwitch } from "./limits.js";
 import { Log, type Logger } from "./log.js";
 import { checkConsumer } from "./names.js";
 import { connectionOptions } from "./nats.js";
-import { warnOfUnknownOption } from "./options.js";
+import { checkOptionNames } from "./options.js";
 import { joinPool } from "./pools.js";
 import { Session } from "./session.js";
 import { listenForSignals } from "./signals.js";
@@ -98,7 +98,7 @@ export class Worker<Tx> {
     if (options.start !== undefined && !["first", "new"].includes(options.start)) {
       throw new TypeError(`option start is ${describe(options.start)}, expected "first" or "new"`);
     }
-    warnOfUnknownOption("Worker", options, OPTIONS);
+    checkOptionNames("Worker", options, OPTIONS);
     this.#name = name;
     this.database = database;
     this.#options = options;
@@ -130,7 +130,7 @@ export class Worker<Tx> {
   ): this;
   on(types: Types, handler: (input: never, tx: never) => unknown, options: HandlerOptions = {}): this {
     if (this.#run) throw new Error(`the worker of ${this.#name} is running: add all handlers before run()`);
-    warnOfUnknownOption("on", options, HANDLER_OPTIONS);
+    checkOptionNames("on", options, HANDLER_OPTIONS);
     // A call that times out may have had its effect, so a handler without a transaction gets longer.
     const defaultTimeout = (options.transaction ?? true) ? 30_000 : 300_000;
     const timeout = options.timeout ?? this.#options.timeout ?? defaultTimeout;

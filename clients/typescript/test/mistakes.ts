@@ -28,19 +28,22 @@ test("an event that the stream cannot store is committed, with a warning", async
   assert.equal((await sql(url, "SELECT id FROM outbox")).length, 3);
 });
 
-test("a type or a time that means something else gets a warning", async (t) => {
+test("a type or a time that means something else is refused, unless it may be meant", async (t) => {
   const [warning, tx] = [watchWarnings(t), { query: async () => ({ rows: [] }) }];
   for (const [type, options, words] of [
     ["order.>", {}, /wildcard/],
     ["cart.Cart.filled", {}, /first part once/],
     ["cart.filled", { headers: { "Event-Type": "paid" } }, /changes the type/],
-    ["cart.left", { delay: 86_400 }, /means 86.4 s/],
+    ["a.b ", {}, /white space/],
+    ["cart.left", { delay: Date.now() }, /looks like a timestamp/],
     ["invoice.due", { every: "1M" }, /M means minutes/],
-    ["order.order", { headers: { "Event-Type": "order" }, every: "1 Month" }, /^$/],
   ] as const) {
-    await publish(tx, type, 1, null, options);
-    assert.match(warning(), words);
+    await assert.rejects(publish(tx, type, 1, null, options), words);
   }
+  await publish(tx, "order.order", 1, null, { headers: { "Event-Type": "order" }, every: "1 Month" });
+  assert.equal(warning(), "");
+  await publish(tx, "cart.left", 1, null, { delay: 86_400 });
+  assert.match(warning(), /means 86.4 s/);
   assert.equal(new RetryLater(7200).delay, 7200);
   assert.match(warning(), /not seconds/);
 });

@@ -67,11 +67,14 @@ function examples(option: Option): { accepted: unknown[]; refused: unknown[] } {
   }
 }
 
-test("options.json has each option", (t) => {
-  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+test("options.json has each option", () => {
   for (const of of ["worker", "handler"] as const) {
-    workerWith(of, { notInTheFile: true });
-    const known = String(warnings.calls.at(-1)?.arguments[0]).split("expected only ")[1]?.split(", ");
+    let known: string[] | undefined;
+    try {
+      workerWith(of, { notInTheFile: true });
+    } catch (error) {
+      known = String(error).split("expected only ")[1]?.split(", ");
+    }
     const listed = SHARED.options.filter((option) => option.of === of).map(({ name }) => camelCase(name));
     assert.deepEqual(new Set(known), new Set([...listed, ...ONLY_IN_TYPESCRIPT[of]]));
   }
@@ -106,7 +109,7 @@ test("patterns and names are taken and refused as in options.json", (t) => {
   for (const [{ accepted, warned, refused }, use] of uses) {
     for (const text of accepted) use(text);
     assert.equal(warning(), "");
-    for (const { text, rule } of warned ?? assert.fail("examples are missing")) {
+    for (const { text, rule } of warned ?? []) {
       use(text);
       assert.match(warning(), WORDS[rule] ?? assert.fail(rule));
     }
@@ -123,19 +126,14 @@ test("a rate of options.json keeps its meaning", async () => {
   }
 });
 
-test("a text that does not say false turns a switch on", (t) => {
-  const warning = watchWarnings(t);
-  workerWith("worker", { inbox: "enabled" });
-  assert.match(warning(), /counts as true/);
+test("a switch refuses a text that does not say true", () => {
+  assert.throws(() => workerWith("worker", { inbox: "disabled" }), /expected true or false/);
 });
 
-test("a limit that looks like a rate gets a warning", (t) => {
-  const warning = watchWarnings(t);
+test("a limit that looks like a rate is refused", () => {
   for (const limit of SHARED.limits.accepted) workerWith("handler", { limit });
-  assert.equal(warning(), "");
-  for (const limit of texts(SHARED.limits.warned ?? assert.fail("examples are missing"))) {
-    workerWith("handler", { limit });
-    assert.match(warning(), RegExp(`'${limit}'.* set option rate`));
+  for (const limit of texts(SHARED.limits.refused)) {
+    assert.throws(() => workerWith("handler", { limit }), /set option rate/);
   }
 });
 

@@ -17,16 +17,27 @@ const tx = { query: () => assert.fail("a statement was sent") };
 
 const later = new Date(Date.now() + 3_600_000);
 
-test("data that looks like the options of a timer is refused, unless options follow", async (t) => {
-  const payloads = [{ delay: 15 }, { at: later }, { at: later.toJSON(), table: "12" }, { every: "month" }];
+test("data that looks like options is refused, unless options follow", async (t) => {
+  const payloads = [
+    { delay: 15 },
+    { at: later },
+    { at: later.toJSON(), table: "12" },
+    { every: "month" },
+    { delay: 0 },
+    { delay: "1h", key: "a" },
+    { tenantId: 7 },
+    { headers: {} },
+    { schemaVersion: 2 },
+    { alone: true },
+  ];
   for (const [n, data] of payloads.entries()) {
     const query = t.mock.fn(async (_sql: string, _values?: unknown[]) => ({ rows: [] }));
     await publish({ query }, `booking.made${n}`, 1, data, {});
-    await assert.rejects(publish(tx, `booking.made${n}`, 1, data), /looks like the options of a timer/);
+    await assert.rejects(publish(tx, `booking.made${n}`, 1, data), /looks like the options/);
     const [sql, values] = query.mock.calls[0]?.arguments ?? [];
     assert.ok(sql?.startsWith('INSERT INTO "public"."outbox"') && values?.includes(JSON.stringify(data)));
   }
-  for (const data of [{ at: new Date() }, { at: "home" }, { delay: 5, flight: "A1" }, { key: "a" }, { tenantId: 7 }]) {
+  for (const data of [{ at: new Date() }, { at: "home" }, { delay: 5, flight: "A1" }, { key: "a" }, {}]) {
     await assert.rejects(publish(tx, "flight.landed", 1, data), SENT);
   }
 });
@@ -51,22 +62,22 @@ test("a value that JSON loses is refused or gets a warning", async (t) => {
     [new Map([["a", 1]]), /a Map/],
     [runInNewContext("new Set([1])"), /a Set/],
     [new Error("no"), /an Error/],
-  ];
-  for (const [value, problem] of refused) {
-    await assert.rejects(publish(tx, "a.b", 1, { first: Number.NaN, lines: [{ value }] }, { delay: 1 }), problem);
-    await assert.rejects(publishMany(tx, [{ type: "a.b", aggregateId: 1, data: { value } }]), problem);
-  }
-  const lost: [unknown, RegExp][] = [
     [new Uint8Array(2), /a Uint8Array/],
-    [new Date(Number.NaN), /invalid Date/],
-    [Number.NaN, /is NaN/],
-    [-Infinity, /is -Infinity/],
     [Symbol("a"), /a symbol/],
     [[() => 1], /a function/],
     ...[/a/, new URLSearchParams("a=1"), new Headers(), [1].values(), new Money()].map((value): [unknown, RegExp] => [
       value,
       /would become \{\}/,
     ]),
+  ];
+  for (const [value, problem] of refused) {
+    await assert.rejects(publish(tx, "a.b", 1, { first: Number.NaN, lines: [{ value }] }, { delay: 1 }), problem);
+    await assert.rejects(publishMany(tx, [{ type: "a.b", aggregateId: 1, data: { value } }]), problem);
+  }
+  const lost: [unknown, RegExp][] = [
+    [new Date(Number.NaN), /invalid Date/],
+    [Number.NaN, /is NaN/],
+    [-Infinity, /is -Infinity/],
   ];
   for (const [n, [value, problem]] of lost.entries()) {
     await assert.rejects(publish(tx, `a.b${n}`, 1, { lines: [{ value }] }, { delay: 1 }), SENT);
@@ -87,7 +98,7 @@ test("a value that JSON loses is refused or gets a warning", async (t) => {
   assert.equal(warning(), "");
 });
 
-test("an unusual id, type, header or time gets a warning", async (t) => {
+test("an unusual id, header or time gets a warning", async (t) => {
   const warning = watchWarnings(t);
   const withOptions = (options: object) => () => publish(tx, "a.b", 1, null, options);
   const calls: [() => Promise<unknown>, RegExp][] = [
@@ -101,9 +112,7 @@ test("an unusual id, type, header or time gets a warning", async (t) => {
     [withOptions({ at: "2026-03-01T00:00:00+01:00", every: "1 month" }), /set zone/],
     [() => publish(tx, "a.b", "\ud83d"), /valid Unicode/],
     [() => cancel(tx, "a.b", 1, { key: "\ud83d" }), /option key/],
-    [() => publish(tx, "a.b ", 1), /white space/],
     [withOptions({ headers: { Ratio: Number.NaN } }), /left out/],
-    [withOptions({ delay: later.getTime() }), /looks like a timestamp/],
   ];
   for (const [call, expected] of calls) {
     await assert.rejects(call, SENT);

@@ -69,9 +69,7 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
             faults.push(values.invalid_value(&path("name"), &what));
         }
         for pattern in values.list(&path("events")) {
-            if let Err(why) = check_pattern(&pattern)
-                && why.is_refused()
-            {
+            if let Err(why) = check_pattern(&pattern) {
                 faults.push(values.invalid_pattern(&path("events"), &pattern, why));
             }
         }

@@ -3,8 +3,6 @@
 //! These values can contain any character, as in `{6B29FC40}` or `Shop.Paid, Shop`. An item that looks like an
 //! unsupported list notation therefore causes only a warning here, whereas other keys reject it.
 
-use waljet_event::check_pattern;
-
 use super::list::{NOTATIONS, is_in_other_notation, split};
 use super::value::{ConfigValue, RawValue};
 
@@ -32,10 +30,6 @@ pub(super) fn warnings<'a>(
                 warnings.push(format!(
                     "{path}: the brackets or quotes in {item:?} are treated as part of the value; {NOTATIONS}"
                 ));
-            } else if path.starts_with("targets.")
-                && let Err(why) = check_pattern(&item)
-            {
-                warnings.push(format!("{path}: the type {item:?} {why}; {}", why.hint()));
             }
         }
     }

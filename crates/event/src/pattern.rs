@@ -54,8 +54,8 @@ pub enum InvalidPattern {
 }
 
 impl InvalidPattern {
-    /// Returns whether the pattern is rejected. Other mistakes only cause a warning, because a real type can begin or
-    /// end with a space, or contain a comma as in `Shop.Paid, Shop`.
+    /// Returns whether even a search rejects the pattern. Handlers and targets reject all mistakes, but a real type can
+    /// begin or end with a space, or contain a comma as in `Shop.Paid, Shop`.
     #[must_use]
     pub fn is_refused(self) -> bool {
         !matches!(self, Self::Space | Self::List)

@@ -47,7 +47,7 @@ async fn sql_refuses_what_the_program_refuses_unless_it_is_stored_already() -> R
     ] {
         for (pattern, said) in patterns.iter().zip(refusals(&client, statement, &patterns).await?) {
             let is_right = match check_pattern(pattern) {
-                Err(why) if why.is_refused() => {
+                Err(why) if why.is_refused() || statement.contains("waljet.target") => {
                     said.contains(&why.to_string()) && (pattern.is_empty() || said.ends_with(why.hint()))
                 }
                 _ => said.is_empty(),

@@ -44,8 +44,10 @@ func newRow(ctx context.Context, message waljet.Message) (row, error) {
 	if err := checkAggregate(message.Type, message.AggregateID); err != nil {
 		return row{}, err
 	}
-	warnOfType(message)
-	// Cancel lacks this check, so that it can remove every timer that exists.
+	// Cancel lacks the next two checks, so that it can remove every timer that exists.
+	if err := checkType(message); err != nil {
+		return row{}, err
+	}
 	if values.IsBlank(message.AggregateID) {
 		return row{}, fmt.Errorf("the aggregate id of %s is %.80q; expected more than white space", message.Type, message.AggregateID)
 	}
@@ -92,21 +94,21 @@ func checkAggregate(eventType, aggregateID string) error {
 	return nil
 }
 
-// warnOfType finds the types with which an event would miss its handler.
-func warnOfType(message waljet.Message) {
-	values.WarnOfEnds("the type of the event", message.Type)
+// checkType refuses the types with which an event would miss its handler.
+func checkType(message waljet.Message) error {
 	if wildcard.MatchString(message.Type) {
-		values.WarnOnce("the type of the event is %.80q; expected one without a wildcard, since only handlers have patterns", message.Type)
+		return fmt.Errorf("the type of the event is %.80q; expected one without a wildcard, since only handlers have patterns", message.Type)
 	}
 	first, rest, _ := strings.Cut(message.Type, ".")
 	if second, _, hasThird := strings.Cut(rest, "."); hasThird && strings.EqualFold(first, second) {
-		values.WarnOnce("the type of the event is %.80q; expected its first part once, since handlers get it only once", message.Type)
+		return fmt.Errorf("the type of the event is %.80q; expected its first part once, since handlers get it only once", message.Type)
 	}
 	for _, name := range []string{"Aggregate-Type", "Event-Type"} {
 		if value, isSet := message.Headers[name]; isSet && value != message.Type && value != first && value != rest {
-			values.WarnOnce("the header %s of %s changes the type that handlers get; choose another name, such as X-%[1]s", name, message.Type)
+			return fmt.Errorf("the header %s of %s changes the type that handlers get; choose another name, such as X-%[1]s", name, message.Type)
 		}
 	}
+	return values.CheckEnds("the type of the event", message.Type)
 }
 
 func checkHeaders(headers map[string]string, message waljet.Message) error {

@@ -137,6 +137,8 @@ func checkTiming(message waljet.Message, timing waljet.Timing) error {
 		return fmt.Errorf("the timer %s has both Delay and Every, so each call would move its times; use At, or only Every", message.Type)
 	case timing.Every != "" && !interval.MatchString(timing.Every):
 		return fmt.Errorf("the timer %s has Every %.80q; expected a number with a unit, such as \"1 day\"", message.Type, timing.Every)
+	case values.IsTimestamp(timing.Delay):
+		return fmt.Errorf("the Delay of %s looks like the time since 1970; for a point in time, set At", message.Type)
 	case timing.Delay < 0 || timing.Delay > LongestDelay:
 		return fmt.Errorf("the delay of %s is %v; expected 0 to 100 years", message.Type, timing.Delay)
 	}
@@ -144,7 +146,7 @@ func checkTiming(message waljet.Message, timing waljet.Timing) error {
 		return fmt.Errorf("the key of %s %w", message.Type, err)
 	}
 	if capitalM.MatchString(timing.Every) {
-		values.WarnOnce("the timer %s has Every %.80q, in which M means minutes; write minutes or months", message.Type, timing.Every)
+		return fmt.Errorf("the timer %s has Every %.80q, in which M means minutes; write minutes or months", message.Type, timing.Every)
 	}
 	values.WarnOfDelay("the Delay of "+message.Type, timing.Delay)
 	return values.CheckTime("the time At of "+message.Type, timing.At, timing.Every != "")

@@ -35,8 +35,7 @@ func CheckConsumer(name string) error {
 	return nil
 }
 
-// CheckPattern refuses the type of a handler if it can match no event. It only warns of a form that a real type can
-// have, as "Shop.Paid, Shop" has.
+// CheckPattern refuses the type of a handler that would miss the events that it was meant for.
 func CheckPattern(pattern string) error {
 	if err := checkLength("the type", pattern, 255); err != nil {
 		return err
@@ -49,11 +48,10 @@ func CheckPattern(pattern string) error {
 	case missingPart.MatchString(pattern):
 		return fmt.Errorf("the type is %.80q; expected a part on each side of the dot, as in order.*", pattern)
 	case list.MatchString(pattern):
-		WarnOnce("the type is %.80q, which looks like a list; pass further types to waljet.AlsoOn. If one type "+
+		return fmt.Errorf("the type is %.80q, which looks like a list; pass further types to waljet.AlsoOn. If one type "+
 			"has such a character, write * in its place", pattern)
 	}
-	WarnOfEnds("the type", pattern)
-	return nil
+	return CheckEnds("the type", pattern)
 }
 
 func checkLength(what, text string, mostBytes int) error {
@@ -63,11 +61,12 @@ func checkLength(what, text string, mostBytes int) error {
 	return nil
 }
 
-// WarnOfEnds warns of white space at the ends of a text.
-func WarnOfEnds(what, text string) {
+// CheckEnds refuses white space at the ends of a text.
+func CheckEnds(what, text string) error {
 	if strings.TrimFunc(text, isSpace) != text {
-		WarnOnce("%s is %.80q; expected a text without white space at its ends", what, text)
+		return fmt.Errorf("%s is %.80q; expected a text without white space at its ends", what, text)
 	}
+	return nil
 }
 
 // IsBlank reports whether a text has nothing but white space.

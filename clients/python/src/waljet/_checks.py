@@ -68,7 +68,5 @@ def check_flag(what: str, value: object) -> None:
 
 def check_switch(what: str, value: object) -> None:
     """For a flag that also takes 0, 1 and None. A text comes from a variable, and "false" would mean True."""
-    if isinstance(value, str) and value.strip().lower() in ("0", "f", "false", "n", "no", "off"):
-        check_flag(what, value)
     if isinstance(value, str) and value.lower() not in ("", "1", "true", "yes", "on"):
-        warn_once(f"{what} is {value!r:.80}, which counts as True; expected True or False")
+        check_flag(what, value)

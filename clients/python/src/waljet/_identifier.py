@@ -7,7 +7,6 @@ import re
 import uuid
 from collections.abc import Collection
 
-from ._log import warn_once
 from ._names import CONTROL_CHARACTER
 
 Identifier = str | int | uuid.UUID
@@ -35,11 +34,8 @@ EXPECTED = 'expected a string, a number or a UUID, as in publish(tx, "order.crea
 def identifier(value: object, what: str) -> str:
     """Takes any object with a text of its own, such as an ObjectId, but not one that is clearly something else."""
     # Nearly all ids have these types, which need none of the slow checks.
-    if type(value) not in (str, int, uuid.UUID):
-        if problem := _problem(value):
-            raise TypeError(f"{what} is {problem}; {EXPECTED}")
-        if oddity := _oddity(value):
-            warn_once(f"{what} is {oddity}; {EXPECTED}")
+    if type(value) not in (str, int, uuid.UUID) and (problem := _problem(value) or _oddity(value)):
+        raise TypeError(f"{what} is {problem}; {EXPECTED}")
     text = _text(value)
     check_header_value(text, what)
     return text
@@ -76,7 +72,7 @@ def _problem(value: object) -> str | None:
 
 
 def _oddity(value: object) -> str | None:
-    """Describes a value whose text can serve as an id, but is probably not the one that was meant."""
+    """Describes a value whose text could serve as an id, but is not the one that was meant."""
     kind = f"a {type(value).__name__}"
     if isinstance(value, enum.Enum):
         return None if isinstance(value, str | int) else f"{kind}, whose name and value differ (pass its .value)"

@@ -5,7 +5,6 @@ from dataclasses import asdict, dataclass
 from typing import Self
 
 from ._checks import DAY, check_count, duration
-from ._log import warn_once
 
 RATE = re.compile(r"\s*0*([1-9][0-9]{0,8})\s*(?:/\s*(s|m|min|h|d)\s*)?")
 LIKE_A_RATE = re.compile(r"(?i)\s*\d[\d.]*\s*(/|per\b)\s*\d*\s*(s|sec|second|m|min|minute|h|hour|d|day)s?\b")
@@ -38,7 +37,7 @@ class Limits:
         if limit is not None and not (isinstance(limit, str) and 1 <= len(limit.encode()) <= LONGEST_NAME):
             raise ValueError(f"limit is {limit!r:.80}; expected a name of 1 to {LONGEST_NAME} bytes, such as 'mailer'")
         if limit is not None and LIKE_A_RATE.match(limit):
-            warn_once(f"limit is {limit!r}, which is only a name and limits nothing; for a rate, set the option rate")
+            raise ValueError(f"limit is {limit!r}, which is only a name and limits nothing; for a rate, set rate")
         if max_running is not None:
             check_count("max_running", max_running, MOST_RUNNING)
         if per not in (None, "tenant"):

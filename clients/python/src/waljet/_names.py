@@ -19,9 +19,6 @@ MISTAKES_OF_PATTERNS = {
     CONTROL_CHARACTER: "expected one without a line break or another control character",
     re.compile(r"(^|\.)[>#%](\.|$)"): "expected * as the wildcard, which stands for any characters, as in 'order.*'",
     re.compile(r"^\.|^[^.]*\.$"): "expected a text on both sides of the dot, as in 'order.*' or '*.created'",
-}
-# A real type can have these forms, as 'Shop.Paid, Shop' has.
-UNUSUAL_PATTERNS = {
     SPACE_AT_AN_END: "expected one without white space at its beginning and its end",
     # The name of a generic class, such as Pair<A, B>, is no list.
     re.compile(r"^[^<]*([,;|]|\.[^<]* [^<]*\.)"): (
@@ -52,6 +49,3 @@ def check_pattern(pattern: str) -> None:
     for mistake, expected in MISTAKES_OF_PATTERNS.items():
         if mistake.search(pattern):
             raise ValueError(f"the type is {pattern!r:.80}; {expected}")
-    for form, expected in UNUSUAL_PATTERNS.items():
-        if form.search(pattern):
-            warn_once(f"the type is {pattern!r:.80}; {expected}")

@@ -9,7 +9,6 @@ from typing import NotRequired, TypedDict
 from . import _tracing
 from ._identifier import Identifier, check_header_value, identifier
 from ._json import payload_of
-from ._log import warn_once
 from ._names import SPACE_AT_AN_END
 
 # The relay's rules, which docs/relay/writing-events.md and docs/reference/limits.md describe.
@@ -18,7 +17,7 @@ RESERVED_HEADER = re.compile("(nats-|waljet-).*|status|description|kv-operation"
 MOST_HEADER_BYTES = 65_535
 HEADERS_OF_TYPE = ("Aggregate-Type", "Event-Type")
 
-UNUSUAL_TYPES = {
+MISTAKES_OF_TYPES = {
     SPACE_AT_AN_END: "expected one without white space at its ends",
     re.compile(r"(^|\.)[*>#%](\.|$)"): "expected one without a wildcard, since only handlers have patterns",
     re.compile(r"^([^.]+)\.\1\.", re.IGNORECASE): "expected its first part once, since handlers get it only once",
@@ -51,9 +50,9 @@ def row(
     """Returns the value of each column as a text, since every driver can send that."""
     aggregate = checked_aggregate(type, aggregate_id)
     # Only here, since `cancel` has to reach every timer that waits.
-    for form, expected in UNUSUAL_TYPES.items():
+    for form, expected in MISTAKES_OF_TYPES.items():
         if form.search(type):
-            warn_once(f"the type of the event is {type!r}; {expected}")
+            raise ValueError(f"the type of the event is {type!r}; {expected}")
     if not aggregate.strip(" "):
         raise ValueError(f"the aggregate id of {type} is {aggregate!r}; expected more than blanks")
     aggregate_type, _, event_type = type.partition(".")
@@ -96,7 +95,7 @@ def _check_headers(headers: Mapping[str, object], event: str, other_texts: list[
             raise TypeError(f"{what} is no string")
         check_header_value(value, what)
         if name in HEADERS_OF_TYPE and value not in (event, *event.split(".", 1)):
-            warn_once(f"{what} changes the type that handlers get; choose another name, such as X-{name}")
+            raise ValueError(f"{what} changes the type that handlers get; choose another name, such as X-{name}")
         size += len(name) + len(value.encode())
     if size > MOST_HEADER_BYTES:
         raise ValueError(f"the headers and ids of {event} have {size} bytes; expected at most {MOST_HEADER_BYTES}")

@@ -130,7 +130,7 @@ def with_hints() -> Iterator[None]:
 def _delay(type: str, delay: object) -> float:
     seconds = duration(f"the delay of {type}", delay, 0, LONGEST_DELAY)
     if not isinstance(delay, timedelta) and is_timestamp(seconds):
-        warn_once(
+        raise ValueError(
             f"the delay of {type} looks like a timestamp; expected the seconds from now. For a "
             "point in time, pass at=datetime.fromtimestamp(…, UTC). If you mean so many years, pass a timedelta"
         )
@@ -144,7 +144,7 @@ def _interval(type: str, every: object) -> str:
     if not re.fullmatch(r"( *\d+(\.\d+)? *[A-Za-z]+)+ *", every):
         raise ValueError(f"every of {type} is {every!r:.80}; expected a number with a unit, such as '1 day'")
     if re.search(r"\d *M(?![A-Za-z])", every):
-        warn_once(f"every of {type} is {every!r:.80}, in which M means minutes; write 'minutes' or 'months'")
+        raise ValueError(f"every of {type} is {every!r:.80}, in which M means minutes; write 'minutes' or 'months'")
     return every
 
 
@@ -177,5 +177,5 @@ def _moment(type: str, at: object, *, repeats: bool) -> str:
     if not repeats and datetime(1970, 1, 1, tzinfo=UTC) < at < datetime(1971, 1, 1, tzinfo=UTC) < datetime.now(UTC):
         raise ValueError(f"the time of {type} is in 1970, like a timestamp in the wrong unit; {expected}")
     if at.tzname() == "LMT":
-        warn_once(f"the time of {type} has its zone's offset of the 19th century, as pytz gives it; use ZoneInfo")
+        raise ValueError(f"the time of {type} has an offset of the 19th century, as pytz gives it; use ZoneInfo")
     return at.isoformat()

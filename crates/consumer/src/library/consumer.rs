@@ -404,7 +404,9 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Validates the settings, and starts the engine or the worker. Unlike [`Self::events`], it allows groups.
     pub(crate) async fn begin(self) -> Result<Events, Error> {
         self.check()?;
-        self.warnings().for_each(|warning| tracing::warn!("{warning}"));
+        if let Some(warning) = self.warning() {
+            tracing::warn!("{warning}");
+        }
         // Only the first handler knows the worker's concurrency, so the others size their queues for the maximum.
         // Unused capacity takes no memory.
         let lanes = if self.team.is_first() { self.limits.lanes } else { MAX_LANES };

@@ -20,20 +20,16 @@ const MAX_NAME_LEN: usize = 200;
 const MAX_PATTERN_LEN: usize = 255;
 
 impl<P> Consumer<P> {
-    /// Returns what looks like a mistake in valid settings.
-    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+    /// Returns a warning if the name has characters that nobody sees.
+    pub(super) fn warning(&self) -> Option<String> {
         let name = &self.name;
         let is_unusual = name.contains(char::is_control) || name.starts_with(is_space) || name.ends_with(is_space);
-        let name_warning = is_unusual.then(|| {
+        is_unusual.then(|| {
             format!(
                 "the consumer's name {name:?} has a control character, or a space at an end; each other spelling is \
                  another consumer, which gets all events again"
             )
-        });
-        let type_warning = |pattern: &String| {
-            check_pattern(pattern).err().map(|why| format!("the type {pattern:?} {why}; {}", why.hint()))
-        };
-        name_warning.into_iter().chain(self.types.iter().filter_map(type_warning)).chain(self.handler_limits.warning())
+        })
     }
 
     /// Fails at the first setting that is invalid, or that does not fit this kind of consumer.
@@ -119,12 +115,12 @@ fn wrong_name(name: &str) -> Option<String> {
     }
 }
 
-/// Says what is wrong with a type or pattern. One that can never match is refused, since the consumer would silently
+/// Says what is wrong with a type or pattern. A mistake is refused, since the consumer would silently
 /// miss the events that it was meant for.
 fn wrong_pattern(pattern: &str) -> Option<String> {
     if pattern.len() > MAX_PATTERN_LEN {
         return Some(format!("a type has {} bytes, expected at most {MAX_PATTERN_LEN}", pattern.len()));
     }
-    let wrong = check_pattern(pattern).err().filter(|wrong| wrong.is_refused())?;
+    let wrong = check_pattern(pattern).err()?;
     Some(format!("the type {pattern:?} {wrong}; {}", wrong.hint()))
 }

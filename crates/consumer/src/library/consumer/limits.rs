@@ -38,8 +38,8 @@ impl HandlerLimits {
         self.rate.is_some() || self.max_running.is_some()
     }
 
-    /// Returns a warning if the name of the limit looks like a rate, as in `.limit("10/s")`.
-    pub(super) fn warning(&self) -> Option<String> {
+    /// Says what is wrong if the name of the limit looks like a rate, as in `.limit("10/s")`.
+    fn wrong_name(&self) -> Option<String> {
         let name = self.name.as_ref()?;
         let (calls, time) = name.split_once('/').or_else(|| name.split_once(" per "))?;
         let unit = time.trim_start_matches(|c: char| c == ' ' || c.is_ascii_digit()).to_ascii_lowercase();
@@ -52,6 +52,9 @@ impl HandlerLimits {
         let parse = |text: &String| {
             text.parse().map_err(|expected| Fault::new(SETTINGS, format!("`rate` is {text:?}, {expected}")))
         };
+        if let Some(wrong) = self.wrong_name() {
+            return Err(Fault::new(SETTINGS, wrong));
+        }
         if let Some(calls) = self.max_running.filter(|calls| !(1..=MAX_RUNNING_LIMIT).contains(calls)) {
             return Err(Fault::new(SETTINGS, format!("`max_running` is {calls}, expected 1 to {MAX_RUNNING_LIMIT}")));
         }

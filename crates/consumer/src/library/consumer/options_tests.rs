@@ -81,9 +81,10 @@ async fn each_option_has_its_range() {
 #[tokio::test]
 async fn patterns_names_and_rates_are_accepted_and_refused_as_in_the_other_libraries() {
     type Set = fn(Consumer<Database>, &str) -> Consumer<Database>;
-    let sections: [(&str, Set); 3] = [
+    let sections: [(&str, Set); 4] = [
         ("patterns", |worker, text| worker.worker_for(text)),
         ("names", |worker, text| worker.named(text)),
+        ("limits", |worker, text| worker.limit(text)),
         ("rates", |worker, text| worker.rate(text)),
     ];
     for (section, set) in sections {
@@ -97,23 +98,10 @@ async fn patterns_names_and_rates_are_accepted_and_refused_as_in_the_other_libra
 }
 
 #[tokio::test]
-async fn unusual_patterns_and_names_only_get_a_warning() {
-    assert_eq!(worker().await.warnings().count(), 0);
-    for section in ["patterns", "names"] {
-        for example in shared(section)["warned"].as_array().unwrap() {
-            let (worker, text) = (worker().await, example["text"].as_str().unwrap());
-            let worker = if section == "names" { worker.named(text) } else { worker.worker_for(text) };
-            assert!(worker.check().is_ok() && worker.warnings().count() == 1, "{section}: {text:?}");
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_rate_as_the_name_of_a_limit_gets_a_warning() {
-    for (list, warnings) in [("accepted", 0), ("warned", 1)] {
-        for example in shared("limits")[list].as_array().unwrap() {
-            let worker = worker().await.limit(example.as_str().or(example["text"].as_str()).unwrap());
-            assert!(worker.check().is_ok() && worker.warnings().count() == warnings, "{example}");
-        }
+async fn unusual_names_only_get_a_warning() {
+    assert_eq!(worker().await.warning(), None);
+    for example in shared("names")["warned"].as_array().unwrap() {
+        let worker = worker().await.named(example["text"].as_str().unwrap());
+        assert!(worker.check().is_ok() && worker.warning().is_some(), "{example}");
     }
 }
