@@ -51,15 +51,16 @@ pub async fn admit_reader(config: &Config) -> Result<DatabaseStatus, Fault> {
 /// Admits the relay of `waljet run`, and records the admission in the database, so that the relay needs no confirmation
 /// after a failover. If no slot is configured, the relay may adopt the slot of an earlier run.
 ///
-/// The relay reports a checkpoint of its own from another cluster as a gap, but a dispatcher or deliverer beside it
-/// starts earlier. So `guards_readers` reports that gap here.
+/// The relay reports a checkpoint of its own from another cluster as a gap. But a dispatcher or deliverer beside it
+/// starts earlier, and a flag for gaps would pass it without saying that the database is the original. So
+/// `stops_in_dump` reports that gap here.
 ///
 /// # Errors
 ///
 /// As for [`admit`].
 pub async fn admit_run(
     choice: &mut Choice,
-    guards_readers: bool,
+    stops_in_dump: bool,
     reporter: &dyn Reporter,
 ) -> Result<DatabaseStatus, Fault> {
     let mut installation = Installation::inspect(&choice.config.relay.source).await?;
@@ -71,7 +72,7 @@ pub async fn admit_run(
         Err(fault) => tracing::warn!(code = %fault.code, error = fault.summary(), "could not check for other slots"),
     }
     let database_status = admit_to_installation(&installation, &choice.config, Applicant::Other).await?;
-    if guards_readers && let Some(own) = installation.foreign_checkpoints().await?.first() {
+    if stops_in_dump && let Some(own) = installation.foreign_checkpoints().await?.first() {
         return Err(other_cluster(own.system_id, own.present_id));
     }
     // Once the admission is recorded, it survives a crash, so `OwnForNow` becomes `Own`. If it cannot be recorded, the
@@ -86,6 +87,26 @@ pub async fn admit_run(
 /// read: the caller's next step then reports that, together with other errors.
 pub async fn objection(config: &Config) -> Option<Fault> {
     refusal(&read_status(config, Applicant::Other).await.ok()?, config)
+}
+
+/// Like [`objection`], for `waljet init`, which also leaves a dump with the configured slot's checkpoint unchanged.
+pub async fn objection_to_init(config: &Config) -> Option<Fault> {
+    if let Some(refusal) = Box::pin(objection(config)).await {
+        return Some(refusal);
+    }
+    let installation = Installation::inspect(&config.relay.source).await.ok()?;
+    // The record of `waljet serve` has passed its own check for a dump, and its next start replaces the checkpoint.
+    if installation.location().await.is_ok_and(|record| record.is_some_and(|record| !record.is_used_by_run)) {
+        return None;
+    }
+    installation.foreign_checkpoints().await.ok()?.first().map(|own| restored_dump(config, &own.slot))
+}
+
+/// Returns whether the database has an older schema, and a checkpoint from another cluster that nobody has confirmed.
+pub async fn is_outdated_dump(config: &Config) -> bool {
+    let Ok(installation) = Installation::inspect(&config.relay.source).await else { return false };
+    installation.require_schema().is_err()
+        && installation.foreign_checkpoints().await.is_ok_and(|foreign| !foreign.is_empty())
 }
 
 /// Reads the facts that matter for `applicant`, and derives the status of the database from them.

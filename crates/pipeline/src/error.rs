@@ -283,8 +283,8 @@ pub const CODES: &[(Code, &str)] = &[
         "The relay connected to a different PostgreSQL cluster than before: the system identifier has changed. It has \
          confirmed nothing to that cluster's slot. Either the address is wrong, or the database was [restored or \
          moved](recovery.md#restoring-or-moving-the-database). If the address is wrong, correct `postgres.url`. Otherwise, \
-         run `waljet repair --yes --is-original` to publish the events that are missing from the stream, or `waljet \
-         run --accept-gap` to continue without them.",
+         run `waljet repair --yes --is-original` to publish the events that are missing from the stream. If that is \
+         not possible, add `--accept-gap` to continue without them.",
     ),
     (
         DATABASE_CHANGED,

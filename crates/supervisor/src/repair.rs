@@ -94,7 +94,7 @@ impl RepairCommand<'_> {
             lock.check().await?;
             self.reporter.remark(&format!("step {} of {count}: {}", index + 1, step.what));
             match step.kind {
-                StepKind::ConfirmOriginal => Box::pin(self.confirm_original()).await?,
+                StepKind::ConfirmOriginal => Box::pin(self.confirm_original(plan.only_confirms)).await?,
                 StepKind::DeleteStream => repair::delete_stream(relay).await?,
                 StepKind::AcceptHoles => journal::accept_holes(relay).await?,
                 StepKind::CreateStream => repair::create_stream(relay, self.reporter).await?,
@@ -119,12 +119,12 @@ impl RepairCommand<'_> {
         Ok(())
     }
 
-    async fn confirm_original(&self) -> Result<(), Failure> {
+    async fn confirm_original(&self, is_only_step: bool) -> Result<(), Failure> {
         let installation = Installation::inspect(&self.config.relay.source).await?;
         if is_served(&installation).await {
             self.serve().await?.confirm_original().await?;
         }
-        Ok(installation.confirm_cluster().await?)
+        Ok(installation.confirm_cluster(is_only_step).await?)
     }
 
     /// Lets a `waljet serve` continue that has been waiting because the database has moved to a new address. This has

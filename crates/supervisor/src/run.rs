@@ -123,8 +123,8 @@ impl SetUp<'_> {
         let admitted = async {
             match role {
                 Role::Relay(parts) => {
-                    let guards_readers = (parts.dispatch || parts.deliver) && self.run.at_gap == AtGap::AsConfigured;
-                    admission::admit_run(server_choice, guards_readers, self.host).await
+                    let stops_in_dump = parts.dispatch || parts.deliver || self.run.at_gap != AtGap::AsConfigured;
+                    admission::admit_run(server_choice, stops_in_dump, self.host).await
                 }
                 Role::Dispatcher | Role::Deliverer => admission::admit_reader(config).await,
             }

@@ -102,6 +102,9 @@ async fn restore_a_dump(into: PostgresOptions, on_gap: &str, code: &str) -> Resu
     waljet_integration::unrelated_wal(&to, 1).await?;
     rig.set("postgres.on_gap", on_gap)?;
     run_ends(&mut rig, 4, code).await?.hints(&["waljet repair --yes"]);
+    if code == "other-cluster" {
+        run_cli(&rig, &["repair", "--yes", "--is-original"]).await?;
+    }
     rig.start_relay_with(&["run", "--catch-up"])?;
     stored(&rig, 20).await?;
     wait_for_count(&rig, "waljet.checkpoint WHERE gap IS NULL", 1).await?;

@@ -56,6 +56,12 @@ async fn upgrade_server(rig: &Rig, new: PathBuf) -> Result<()> {
     rig.postgres.start_again().await
 }
 
+async fn repair_and_start(rig: &mut Rig, repair: &[&str]) -> Result<()> {
+    let repaired = run_cli(rig, repair).await?;
+    ensure!(repaired.code == 0, "{}{}", repaired.out, repaired.err);
+    rig.start_relay_with(&[&["run"], &PARTS[..]].concat())
+}
+
 mod long {
     use super::*;
 
@@ -75,9 +81,7 @@ mod long {
             }
             ensure!(run_cli(rig, &command(&steps, "waljet slot drop --yes")?).await?.code == 0);
             upgrade_server(rig, new).await?;
-            let init = run_cli(rig, &command(&steps, "waljet init")?).await?;
-            ensure!(init.code == 0, "{}", init.err);
-            rig.start_relay_with(&[&command(&steps, "waljet run --accept-gap")?, &PARTS[..]].concat())
+            repair_and_start(rig, &command(&steps, "waljet repair --yes --is-original")?).await
         })
         .await
     }
@@ -97,7 +101,7 @@ mod long {
             rig.relay()?.terminate(LIMIT)?;
             upgrade_server(rig, new).await?;
             rig.set("outbox.timers", "auto")?;
-            rig.start_relay_with(&[&command(&steps, "waljet run --accept-gap")?, &PARTS[..]].concat())
+            repair_and_start(rig, &command(&steps, "waljet repair --yes --is-original --accept-gap")?).await
         })
         .await
     }

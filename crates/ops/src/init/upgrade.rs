@@ -11,7 +11,7 @@ use waljet_postgres::{ConnectOptions, outdated_parts, upgrade_part};
 use waljet_schema::{Part, RELAY, WEBHOOKS};
 
 use super::StepReporter;
-use crate::admission::objection;
+use crate::admission::objection_to_init;
 use crate::targets::exempt_targets;
 
 /// Upgrades the schema for the command `waljet init`, unless the database may be somebody else's.
@@ -25,7 +25,7 @@ pub async fn upgrade_own_database(config: &Config, reporter: &dyn StepReporter) 
     // The checks of `init` report an unreachable database, together with the faults of NATS.
     let Ok(parts) = outdated_parts(database).await else { return Ok(()) };
     if !parts.is_empty()
-        && let Some(refusal) = Box::pin(objection(config)).await
+        && let Some(refusal) = Box::pin(objection_to_init(config)).await
     {
         return Err(refusal.into());
     }

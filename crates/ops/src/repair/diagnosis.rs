@@ -27,7 +27,7 @@ use waljet_relay::catch_up::{StreamFound, forecast};
 use waljet_relay::journal::Restore;
 use waljet_relay::observe::{Depth, add_holes, observe};
 use waljet_relay::preflight::Preflight;
-use waljet_relay::{RelayOptions, journal};
+use waljet_relay::{CheckpointStore, RelayOptions, journal};
 
 use super::servers::running_relay;
 use super::{Repair, RepairRequest, StepKind, names};
@@ -161,15 +161,18 @@ async fn has_timers(relay: &RelayOptions) -> Result<bool, Fault> {
 }
 
 impl Repair {
-    /// Adds a fault if the checkpoint of another slot was written in another cluster. The later checks report a
-    /// database that cannot be read.
+    /// Adds a fault if a checkpoint that no catch-up will replace was written in another cluster. The later checks
+    /// report a database that cannot be read.
     async fn check_cluster(&mut self, config: &Config) {
         let Ok(installation) = Installation::inspect(&config.relay.source).await else { return };
         let foreign = installation.foreign_checkpoints().await.unwrap_or_default();
-        let Some(other) = foreign.iter().find(|checkpoint| !checkpoint.is_own) else { return };
+        let can_catch_up = foreign.iter().any(|checkpoint| checkpoint.is_own)
+            && installation.require_schema().is_ok()
+            && config.relay.checkpoint.store == CheckpointStore::Postgres;
+        let Some(other) = foreign.iter().find(|checkpoint| !(checkpoint.is_own && can_catch_up)) else { return };
         self.found.push(restored_dump(config, &other.slot));
         self.plan(StepKind::ConfirmOriginal, "store that the database has replaced the one in the other cluster");
-        self.only_confirms = !foreign.iter().any(|checkpoint| checkpoint.is_own);
+        self.only_confirms = !can_catch_up;
     }
 
     /// Adds a fault if the database may be a copy.

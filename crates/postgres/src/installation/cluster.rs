@@ -66,13 +66,14 @@ impl Installation {
         Ok(found)
     }
 
-    /// Records that this database has replaced the one in which the checkpoints of other slots were written.
+    /// Records that this database has replaced the one in which the checkpoints were written. Without `with_own`, the
+    /// configured slot's is left to the catch-up that follows.
     ///
     /// # Errors
     ///
     /// The role may not write checkpoints, or any fault of the connection.
-    pub async fn confirm_cluster(&self) -> Result<(), Fault> {
-        for checkpoint in self.foreign_checkpoints().await?.iter().filter(|checkpoint| !checkpoint.is_own) {
+    pub async fn confirm_cluster(&self, with_own: bool) -> Result<(), Fault> {
+        for checkpoint in self.foreign_checkpoints().await?.iter().filter(|checkpoint| with_own || !checkpoint.is_own) {
             // A row without a stream would count as a relay that may publish to any stream.
             let sql = format!(
                 "INSERT INTO waljet.checkpoint (slot, system_id, timeline, confirmed_lsn, stream)

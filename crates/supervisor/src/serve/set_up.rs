@@ -216,7 +216,7 @@ pub(super) async fn confirm_original(base: &BaseSettings, database: &Served) -> 
         database.note_dump().await?;
     }
     database.store_location(&location, false).await?;
-    Installation::inspect(&base.config.relay.source).await?.confirm_cluster().await?;
+    Installation::inspect(&base.config.relay.source).await?.confirm_cluster(false).await?;
     Ok(format!("{address} now counts as the original; a waiting waljet serve continues by itself\n{AFTER_RESTORE}"))
 }
 

@@ -174,7 +174,7 @@ async fn list_exempt_targets(global: &Global, config: &Config) {
 /// Resolves the servers, and rejects a database that belongs to another installation.
 async fn resolve_own_database(global: &Global, choice: Choice) -> Result<Config, Failure> {
     let config = Box::pin(global.resolve_with_all_tables(choice)).await?.config;
-    admission::objection(&config).await.map_or(Ok(config), |refusal| Err(refusal.into()))
+    Box::pin(admission::objection_to_init(&config)).await.map_or(Ok(config), |refusal| Err(refusal.into()))
 }
 
 /// Returns the configuration inputs. Printed SQL needs the database name only for grants, so `--print` without grants

@@ -7,6 +7,7 @@ use clap::Args;
 use waljet_config::Inputs;
 use waljet_fault::counted;
 use waljet_job::{Exit, Failure};
+use waljet_ops::admission::is_outdated_dump;
 use waljet_ops::repair::{Repair, RepairRequest};
 use waljet_ops::servers::Choice;
 use waljet_supervisor::repair::RepairCommand;
@@ -43,8 +44,11 @@ pub(crate) struct Arguments {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
-    let Choice { config, inputs } =
-        block_on(global.resolve_servers(read_with_log_filter(global.inputs(), REPAIR_LOG_FILTER)?))?;
+    let choice = read_with_log_filter(global.inputs(), REPAIR_LOG_FILTER)?;
+    let Choice { config, inputs } = block_on(async {
+        // `waljet init` upgrades a dump only after this command has confirmed it, which needs no stored settings.
+        if Box::pin(is_outdated_dump(&choice.config)).await { Ok(choice) } else { global.resolve_servers(choice).await }
+    })?;
     let request = RepairRequest {
         effect: effect(args.yes),
         replaces_stream: args.replace_stream,
