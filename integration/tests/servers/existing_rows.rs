@@ -136,6 +136,27 @@ async fn no_other_way_to_a_slot_hides_the_rows() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_printed_sql_leaves_no_slot_behind_a_row_that_commits_meanwhile() -> Result<()> {
+    let rig = with_outbox(false, false).await?;
+    let script = run_cli(&rig, &["init", "--print"]).await?.out;
+    let step = script.split("\n\n").find(|step| step.starts_with("-- slot")).context("no slot")?;
+    let url = rig.postgres.url();
+    sql_on(&rig, step).await?;
+    // This fails unless the step has created the slot for the empty table.
+    sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
+    let writer = connect(&url).await?;
+    let row = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '1', 'e', '1')";
+    writer.batch_execute(&format!("BEGIN; {row}")).await?;
+    let commit = async {
+        until_true(&rig, "EXISTS (SELECT FROM pg_locks WHERE NOT granted)").await?;
+        anyhow::Ok(writer.batch_execute("COMMIT").await?)
+    };
+    tokio::try_join!(sql_on(&rig, step), commit)?;
+    ensure!(super::count(&url, "pg_replication_slots").await? == 0, "the slot begins after the row");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn skipping_is_rejected_after_a_lost_slot_and_in_a_takeover() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;

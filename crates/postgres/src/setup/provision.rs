@@ -244,7 +244,18 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
     }
     add(StepKind::Publication, format!("publication {}", options.publication), sql);
     if options.create_slot {
-        let sql = format!("{note}{}{guard};", slot::create_statement(&options.slot, options.failover));
+        let mut sql = slot::create_statement(&options.slot, options.failover) + &guard;
+        if !guard.is_empty() {
+            // Creating a slot waits for open transactions, whose rows the guard has not seen and the slot will not send.
+            // Each statement of the block takes a new snapshot.
+            let name = quote_literal(&options.slot);
+            let block = format!(
+                "BEGIN PERFORM FROM ({sql}) created; IF FOUND AND NOT EXISTS (SELECT{guard}) THEN \
+                 PERFORM pg_drop_replication_slot({name}); END IF; END"
+            );
+            sql = format!("DO {}", dollar_quoted(&block));
+        }
+        let sql = format!("{note}{sql};");
         add(StepKind::Slot, format!("slot {}", options.slot), sql);
     }
     plan
