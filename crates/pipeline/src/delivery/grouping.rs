@@ -84,6 +84,11 @@ impl Grouping {
         Readiness::Now(Placement { first: number == first, last: number + 1 == end, whole })
     }
 
+    /// Returns whether an entry belongs to the current group, and is not its only one.
+    pub(crate) fn is_grouped(&self, number: u64) -> bool {
+        self.group.is_some_and(|Group { first, end, .. }| end - first > 1 && (first..end).contains(&number))
+    }
+
     /// Returns the first entry of the transaction whose end was not received, if none of its entries was sent.
     pub(crate) fn unfinished_transaction(&self, window: &Window) -> Option<u64> {
         if window.is_between_transactions() {

@@ -59,6 +59,8 @@ enum SendOutcome {
     UpToUnplanned(u64),
     /// The stream is a bounded cache, and may have no capacity for the next entry.
     UpToCredit,
+    /// An entry of the current atomic batch has to become a dead letter, so the batch can no longer be completed.
+    UpToBrokenBatch,
 }
 
 impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
@@ -195,6 +197,8 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             match self.send_ready_entries().await {
                 Ok(SendOutcome::All) => {}
                 Ok(SendOutcome::UpToUnread) => return Ok(GenerationEnd::ReadMore),
+                // The sink may already hold the first part of the batch, which only a new generation abandons.
+                Ok(SendOutcome::UpToBrokenBatch) => return Ok(GenerationEnd::Invalidated),
                 Ok(SendOutcome::UpToUnplanned(number)) => match self.state.write_plan(number).await? {
                     Some(Ok(())) => continue,
                     Some(Err(fault)) => return Ok(GenerationEnd::Failed(fault)),
@@ -332,6 +336,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
                     state.omit_entry(number);
                     continue;
                 }
+                Handling::DeadLetter if state.generation.is_grouped(number) => return Ok(SendOutcome::UpToBrokenBatch),
                 Handling::DeadLetter | Handling::Wait => {
                     if state.make_dead_letter(number) {
                         continue;
@@ -378,16 +383,9 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
                     has_sent = true;
                 }
                 Err(fault) if fault.action == Action::DeadLetter => {
-                    let (code, what) = (fault.code, fault.message.clone());
-                    if state.reject_entry(number, fault) {
-                        continue;
+                    if !state.reject_entry(number, fault) {
+                        state.put_back(number);
                     }
-                    // The sink may already hold the first part of this atomic batch, which can no longer be completed.
-                    // End the generation to abandon it.
-                    if !(placement.first && placement.last) && state.becomes_dead_letter(number) {
-                        return Err(Fault::acting(code, Action::Retry, what));
-                    }
-                    state.put_back(number);
                 }
                 Err(fault) => return Err(fault),
             }

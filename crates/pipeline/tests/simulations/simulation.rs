@@ -425,6 +425,12 @@ fn dead_letters_block_only_their_own_keys_whatever_fails() {
     }
 }
 
+/// With this seed, an event has to be parked while the rest of its batch waits for space in the window.
+#[test]
+fn a_batch_is_abandoned_if_one_of_its_events_is_parked_after_it_has_begun() {
+    assert_eq!(simulate(223, Fence::Atomic, Some(DeadLetterOrder::Park)), RunViolations::default());
+}
+
 #[test]
 fn with_order_pass_dead_letters_block_no_events_whatever_fails() {
     for fence in [Fence::ExpectedSequence, Fence::OnePerKey] {

@@ -271,7 +271,7 @@ impl DeadLetterTracker {
 
 impl SinkState {
     /// Returns whether an event will become a dead letter.
-    pub(crate) fn becomes_dead_letter(&self, number: u64) -> bool {
+    fn becomes_dead_letter(&self, number: u64) -> bool {
         self.window
             .get(number)
             .is_some_and(|entry| self.dead_letters.handling(number, entry, Instant::now()) == Handling::DeadLetter)

@@ -213,6 +213,11 @@ impl Generation {
         self.grouping.readiness(number, &self.stored, view)
     }
 
+    /// Returns whether an entry was chosen for an atomic batch together with others.
+    pub(crate) fn is_grouped(&self, number: u64) -> bool {
+        self.grouping.is_grouped(number)
+    }
+
     /// In `atomic` mode, returns the first entry of the transaction whose commit was not received, unless a part of
     /// that transaction was already sent.
     pub(super) fn unfinished_transaction(&self, window: &Window) -> Option<u64> {
