@@ -106,6 +106,7 @@ pub fn prepare<'a>(
             owner.release().await;
             return recovery.map(|_| None);
         };
+        process.restored().without_row += recovery.without_row;
         // The table lacks the events whose rows were deleted meanwhile, so a strict replay must know this period.
         if let (stored, since) = recovery.since()
             && stored > waljet_event::Lsn::ZERO

@@ -1,7 +1,7 @@
 //! Cleanup without a journal, and a broker that has lost events: the rows are their only copy.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, broker, fails, insert, newest, oldest, run_ends, slot_free, sql_on};
+use waljet_integration::{LIMIT, broker, fails, insert, newest, oldest, run_cli, run_ends, slot_free, sql_on};
 use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use super::events;
@@ -75,4 +75,14 @@ async fn a_catch_up_says_how_many_lost_events_have_no_row() -> Result<()> {
     events(&rig, 38).await?;
     ensure!(rig.log().contains("12 of the 30 messages that the stream lost cannot be restored"), "{}", rig.log());
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_is_incomplete_if_lost_events_have_no_row() -> Result<()> {
+    let rig = with_removable_rows(newest().await?).await?;
+    sql_on(&rig, "DELETE FROM outbox WHERE (payload->>'version')::int <= 12").await?;
+    recreate_stream(&rig).await?;
+    let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
+    ensure!(repaired.code == 3 && repaired.out.contains("12 events without a row"), "{}{}", repaired.out, repaired.err);
+    events(&rig, 18).await.map(drop)
 }

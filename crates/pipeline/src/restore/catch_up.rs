@@ -150,6 +150,8 @@ pub struct Recovery {
     rows: KnownRows,
     /// The warning about events whose order is uncertain, if any.
     uncertainty: Option<String>,
+    /// How many of the messages that the stream has lost are known not to come back, because they have no row.
+    pub without_row: u64,
 }
 
 impl Recovery {

@@ -1,5 +1,5 @@
 //! Tells the operator how many messages a stream has lost since the checkpoint (the relay's saved state), and how many
-//! of them a recovery can publish again from the outbox tables. It only logs, and decides nothing.
+//! of them a recovery can publish again from the outbox tables. It decides nothing.
 
 use std::collections::HashSet;
 
@@ -23,20 +23,20 @@ pub(super) struct StreamLoss<'a> {
 }
 
 impl StreamLoss<'_> {
-    /// Logs how many of the lost messages have no row any more. The recovery does not read the rows that are visible in
-    /// the snapshot `stored`. `kept` is the existing slot, if the relay continues with it.
+    /// Logs and returns how many of the lost messages are known to have no row any more. The recovery does not read the
+    /// rows that are visible in the snapshot `stored`. `kept` is the existing slot, if the relay continues with it.
     pub(super) async fn report(
         self,
         backend: &impl Rows,
         server_state: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
-    ) {
+    ) -> u64 {
         let stream = backend.stream_name();
         let lost = self.count_lost_messages();
         if lost == 0 {
-            return;
+            return 0;
         }
-        // A failure is ignored: the count is only for the operator, and the recovery does not depend on it.
+        // A failure is ignored: the count is only for the report, and the recovery does not depend on it.
         let rows = if server_state.rows_have_xid {
             self.count_restorable_rows(backend, server_state, kept, stored).await.ok()
         } else {
@@ -58,6 +58,7 @@ impl StreamLoss<'_> {
                  is not known", counted(lost, "message")
             ),
         }
+        missing.unwrap_or(0)
     }
 
     /// Returns how many messages were lost: those after the last one that is known to have survived.

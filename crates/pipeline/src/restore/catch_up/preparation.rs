@@ -102,13 +102,15 @@ impl Recovery {
         if !options.is_attended {
             initial.check_order(backend, known.as_ref(), &settled).await?;
         }
+        let mut without_row = 0;
         if !has_evidence {
-            initial.report_loss(backend, &catch_up, known.as_ref()).await;
+            without_row = initial.report_loss(backend, &catch_up, known.as_ref()).await;
             if let Some(recorder) = &recorder {
                 recorder.remove_boundary().await?;
             }
         }
-        Box::pin(initial.begin(backend, &catch_up, known.as_ref(), settled)).await.map(Some)
+        let recovery = Box::pin(initial.begin(backend, &catch_up, known.as_ref(), settled)).await?;
+        Ok(Some(Self { without_row, ..recovery }))
     }
 }
 
@@ -351,13 +353,21 @@ impl InitialState {
         Ok(missing.uncertainty())
     }
 
-    /// Logs what the stream has lost. Saving the recovery's checkpoint overwrites the evidence, so this comes first.
-    async fn report_loss(&self, backend: &impl RecoveryBackend, catch_up: &TableCatchUp, known: Option<&Visible>) {
-        if let (Some(last_known_stream), Some(BrokerComparison { now, .. })) = (&self.last_known_stream, self.loss()) {
-            StreamLoss { last_known_stream, visible: self.visible(), now }
-                .report(backend, &self.server_state, (catch_up.kept.as_ref(), known))
-                .await;
-        }
+    /// Logs what the stream has lost, and returns how many of these messages have no row. Saving the recovery's
+    /// checkpoint overwrites the evidence, so this comes first.
+    async fn report_loss(
+        &self,
+        backend: &impl RecoveryBackend,
+        catch_up: &TableCatchUp,
+        known: Option<&Visible>,
+    ) -> u64 {
+        let (Some(last_known_stream), Some(BrokerComparison { now, .. })) = (&self.last_known_stream, self.loss())
+        else {
+            return 0;
+        };
+        StreamLoss { last_known_stream, visible: self.visible(), now }
+            .report(backend, &self.server_state, (catch_up.kept.as_ref(), known))
+            .await
     }
 
     /// Stores that a recovery has begun, and takes its snapshot.
@@ -407,6 +417,15 @@ impl InitialState {
         let start = Checkpoint { confirmed, gap: None, stream, ..pending.clone() }.with_watermark(watermark);
         let pass_store = PassStore::new(backend.store().name(), start);
         let rows = KnownRows { settled, dead_letters: backend.open_dead_letters(known).await? };
-        Ok(Recovery { snapshot, kept, pending, pass_store, publication: server.publication.clone(), rows, uncertainty })
+        Ok(Recovery {
+            snapshot,
+            kept,
+            pending,
+            pass_store,
+            publication: server.publication.clone(),
+            rows,
+            uncertainty,
+            without_row: 0,
+        })
     }
 }
