@@ -87,6 +87,7 @@ fn settings(config: &RelayOptions) -> Settings {
     Settings {
         slot: config.source.slot.clone(),
         stream: config.stream.stream.clone(),
+        subjects: config.stream.subject_space.to_string(),
         polls: config.polls(),
         own_wal: store.own_wal(),
         in_database: store.in_database(),

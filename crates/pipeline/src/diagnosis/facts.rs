@@ -108,6 +108,8 @@ pub struct Settings {
     pub slot: String,
     /// The name of the stream.
     pub stream: String,
+    /// The subjects to which the relay publishes, for messages.
+    pub subjects: String,
     /// Whether the relay polls the tables, and has no slot.
     pub polls: bool,
     /// See [`Checkpoints::own_wal`](crate::Checkpoints::own_wal).

@@ -101,6 +101,11 @@ pub(super) fn stream_ahead(stream: &str, tail: Position, Identity { history, wal
     Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()).asking_for(AcceptGap)
 }
 
+/// Appends the subjects on which another cluster's events are, since its relay may share the stream on other subjects.
+pub(super) fn add_subjects(fault: &mut Fault, Settings { subjects, .. }: &Settings) {
+    fault.message.push_str(&format!(", and is on this relay's subjects {subjects}"));
+}
+
 /// Gives the fault of a slot that can no longer be read the hint to replace it.
 #[must_use]
 pub fn with_new_slot(fault: Fault) -> Fault {

@@ -267,6 +267,9 @@ fn of_stream(facts: &Facts, is_tail_explained: bool) -> Verdict {
     }
     let server = server.identity_for(tail.history).filter(|_| !settings.polls || is_foreign);
     let mut checked = server.map_or(Ok(()), |server| check_tail(&now.stream, tail, &server));
+    if let (Err(fault), true) = (&mut checked, is_foreign) {
+        gap::add_subjects(fault, settings);
+    }
     if checked.is_ok() && facts.lacks_last_event.known() == Some(&true) {
         checked = Err(gap::lost_commit(tail));
     }

@@ -107,6 +107,7 @@ impl Installation {
         let settings = Settings {
             slot: "waljet".to_owned(),
             stream: "SIM".to_owned(),
+            subjects: "outbox.>".to_owned(),
             polls: self.polls,
             own_wal: self.world.own_wal(),
             in_database: true,
