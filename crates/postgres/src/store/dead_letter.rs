@@ -19,7 +19,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{TryStreamExt, pin_mut};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Row, Statement, Transaction};
+use tokio_postgres::{Row, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, hint};
@@ -415,23 +415,25 @@ async fn put(
 ) -> Result<Vec<OpenDeadLetter>, StepError> {
     let insert = row::insert(session.encoding);
     let transaction = with_timeout(session.transaction()).await?;
-    let insert = with_timeout(transaction.prepare(&insert)).await?;
-    let part = with_timeout(transaction.prepare(row::PART)).await?;
-    // The inserts are pipelined and run in order, so the dead letters are numbered in the order of `letters`.
-    let values: Vec<_> = letters.iter().map(|letter| row::values(slot, letter)).collect();
-    let parameters: Vec<Vec<&(dyn ToSql + Sync)>> =
-        values.iter().map(|row| row.iter().map(|value| &**value as _).collect()).collect();
-    let rows =
-        with_timeout(try_join_all(parameters.iter().map(|values| transaction.query_one(&insert, values)))).await?;
-    // All small payloads need one round trip. Of a large payload, only one part is sent at a time.
-    let payloads = letters.iter().zip(&rows).filter(|(_, row)| row.get("fresh")).filter_map(|(letter, row)| {
-        let payload = letter.event.payload.as_ref()?;
-        Some(put_payload(&transaction, &part, row.get("number"), 0, payload))
-    });
-    try_join_all(payloads).await?;
+    let values = row::values(slot, letters);
+    let parameters: Vec<&(dyn ToSql + Sync)> = values.iter().map(|value| &**value as _).collect();
+    let rows = with_timeout(transaction.query(&insert, &parameters)).await?;
+    let (mut numbers, mut small) = (Vec::new(), Vec::new());
+    for (letter, row) in letters.iter().zip(&rows).filter(|(_, row)| row.get("fresh")) {
+        let number: i64 = row.get("number");
+        match &letter.event.payload {
+            Some(payload) if payload.len() > PART => put_payload(&transaction, number, 0, payload).await?,
+            Some(payload) if !payload.is_empty() => {
+                numbers.push(number);
+                small.push(&payload[..]);
+            }
+            _ => {}
+        }
+    }
+    with_timeout(transaction.execute(row::SMALL_PAYLOADS, &[&numbers, &small])).await?;
     check_owner(&transaction, slot, token, "FOR SHARE").await?;
     let open = rows.iter().map(row::open_letter).collect();
-    drop((rows, insert, part));
+    drop(rows);
     with_timeout(transaction.commit()).await.map(|()| open)
 }
 
@@ -491,24 +493,26 @@ async fn take(
 /// Stores the results of retries and discards.
 async fn settle(session: &mut ControlConnection, outcomes: &[(u64, DeadLetterOutcome)]) -> Result<(), StepError> {
     let transaction = with_timeout(session.transaction()).await?;
-    let stored = with_timeout(transaction.prepare(row::STORED)).await?;
-    let discarded = with_timeout(transaction.prepare(row::DISCARDED)).await?;
-    let refused = with_timeout(transaction.prepare(row::REFUSED)).await?;
-    let store_outcome = async |(number, outcome): &(u64, DeadLetterOutcome)| {
+    let (mut stored, mut sequences, mut discarded, mut refused) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for (number, outcome) in outcomes {
         let number = row::signed(*number);
         match outcome {
             DeadLetterOutcome::Stored(sequence) => {
-                let sequence = sequence.map(|sequence| sequence.to_string());
-                transaction.execute(&stored, &[&number, &sequence]).await
+                stored.push(number);
+                sequences.push(sequence.map(|sequence| sequence.to_string()));
             }
-            DeadLetterOutcome::Discarded => transaction.execute(&discarded, &[&number]).await,
-            DeadLetterOutcome::Refused { code, error } => {
-                transaction.execute(&refused, &[&number, &code.name(), error]).await
-            }
+            DeadLetterOutcome::Discarded => discarded.push(number),
+            DeadLetterOutcome::Refused { code, error } => refused.push((number, code.name(), error)),
         }
-    };
-    with_timeout(try_join_all(outcomes.iter().map(store_outcome))).await?;
-    drop((stored, discarded, refused));
+    }
+    // A dead letter can fail, and then be discarded or stored, but not the other way round.
+    let failed = with_timeout(transaction.prepare(row::REFUSED)).await?;
+    let store_failure =
+        async |(number, code, error): &(i64, &str, &String)| transaction.execute(&failed, &[number, code, error]).await;
+    with_timeout(try_join_all(refused.iter().map(store_failure))).await?;
+    drop(failed);
+    with_timeout(transaction.execute(row::DISCARDED, &[&discarded])).await?;
+    with_timeout(transaction.execute(row::STORED, &[&stored, &sequences])).await?;
     with_timeout(transaction.commit()).await
 }
 
@@ -548,13 +552,12 @@ fn id(row: &Row) -> Option<IdDigest> {
 /// Stores a payload in parts, one at a time.
 async fn put_payload(
     transaction: &Transaction<'_>,
-    insert: &Statement,
     number: i64,
     version: i32,
     payload: &Bytes,
 ) -> Result<(), StepError> {
     for (part, data) in (0_i32..).zip(payload.chunks(PART)) {
-        with_timeout(transaction.execute(insert, &[&number, &version, &part, &data])).await?;
+        with_timeout(transaction.execute(row::PART, &[&number, &version, &part, &data])).await?;
     }
     Ok(())
 }

@@ -119,8 +119,7 @@ async fn apply_edit(
         let sql = "UPDATE waljet.dead_letter SET payload_bytes = $2, payload_version = $3 WHERE number = $1";
         transaction.execute(sql, &[&number, &size, &version]).await?;
         if let Some(payload) = payload {
-            let part = transaction.prepare(row::PART).await?;
-            put_payload(&transaction, &part, number, version, payload).await?;
+            put_payload(&transaction, number, version, payload).await?;
         }
     }
     drop(found);

@@ -16,13 +16,19 @@ pub(super) const TEXTS: [&str; 8] =
 pub(super) const PART: &str =
     "INSERT INTO waljet.dead_letter_payload (number, version, part, data) VALUES ($1, $2, $3, $4)";
 
-/// Stores that the stream contains the event, even if an operator has discarded the dead letter in the meantime.
-pub(super) const STORED: &str = "UPDATE waljet.dead_letter SET state = 'stored', open = false, last_at = now(), \
-    stream_sequence = $2::text::numeric WHERE number = $1";
+/// Stores payloads that have only one part.
+pub(super) const SMALL_PAYLOADS: &str = "INSERT INTO waljet.dead_letter_payload (number, version, part, data) \
+    SELECT number, 0, 0, data FROM unnest($1::bigint[], $2::bytea[]) AS payload (number, data)";
 
-/// Closes a discarded dead letter, so that later events of its key do not wait for it.
+/// Stores that the stream contains these events, even if an operator has discarded a dead letter in the meantime. The
+/// second condition lets the planner use the index while the table has no statistics.
+pub(super) const STORED: &str = "UPDATE waljet.dead_letter SET state = 'stored', open = false, last_at = now(), \
+    stream_sequence = stored.sequence::numeric FROM unnest($1::bigint[], $2::text[]) AS stored (letter, sequence) \
+    WHERE number = stored.letter AND number = ANY ($1)";
+
+/// Closes discarded dead letters, so that later events of their keys do not wait for them.
 pub(super) const DISCARDED: &str =
-    "UPDATE waljet.dead_letter SET open = false, last_at = now() WHERE number = $1 AND state = 'discarded'";
+    "UPDATE waljet.dead_letter SET open = false, last_at = now() WHERE number = ANY ($1) AND state = 'discarded'";
 
 /// Stores that a retry of a dead letter failed. If an operator has discarded it in the meantime, it stays discarded.
 pub(super) const REFUSED: &str = "UPDATE waljet.dead_letter SET reason = $2, error = $3, attempts = attempts + 1, \
@@ -59,49 +65,60 @@ pub(super) fn all(encoding: &str) -> String {
     )
 }
 
-/// Stores a dead letter unless it already exists. Returns it as an [`OpenDeadLetter`], and whether it is new.
+/// Stores dead letters unless they already exist, and numbers them in their order. Returns each as an
+/// [`OpenDeadLetter`], and whether it is new.
 pub(super) fn insert(encoding: &str) -> String {
     // The texts follow 13 other parameters. The no-op update returns an existing row, and `xmax = 0` shows a new one.
-    let texts: Vec<String> =
-        (14..14 + TEXTS.len()).map(|index| format!("convert_from(${index}::bytea, '{encoding}')")).collect();
+    let arrays: Vec<String> = (14..14 + TEXTS.len()).map(|index| format!("${index}::bytea[]")).collect();
+    let time = |column| format!("'epoch'::timestamptz + {column} * interval '1 microsecond'");
     format!(
         "INSERT INTO waljet.dead_letter (slot, state, reason, error, attempts, first_at, last_at, \
-           system_id, timeline, commit_lsn, ordinal, commit_time, payload_bytes, sent_after, {}) \
-         VALUES ($1, $2, $3, $4, $5, {at}, {at}, $7::text::numeric, $8, $9::text::pg_lsn, \
-           $10::text::numeric, {}, $12, $13::text::numeric, {}) \
+           system_id, timeline, commit_lsn, ordinal, commit_time, payload_bytes, sent_after, {texts}) \
+         SELECT $1, state, reason, error, attempts, {at}, {at}, system_id::numeric, timeline, commit_lsn::pg_lsn, \
+           ordinal::numeric, {commit_time}, payload_bytes, sent_after::numeric, {converted} \
+         FROM unnest($2::text[], $3::text[], $4::text[], $5::bigint[], $6::bigint[], $7::text[], $8::bigint[], \
+           $9::text[], $10::text[], $11::bigint[], $12::bigint[], $13::text[], {arrays}) WITH ORDINALITY \
+           AS letter (state, reason, error, attempts, at, system_id, timeline, commit_lsn, ordinal, commit_time, \
+             payload_bytes, sent_after, {texts}, place) \
+         ORDER BY place \
          ON CONFLICT (slot, system_id, commit_lsn, ordinal, commit_time) DO UPDATE SET slot = EXCLUDED.slot \
-         RETURNING {}, xmax = 0 AS fresh",
-        TEXTS.join(", "),
-        micros(11),
-        texts.join(", "),
-        open(encoding),
-        at = micros(6),
+         RETURNING {returned}, xmax = 0 AS fresh",
+        texts = TEXTS.join(", "),
+        at = time("at"),
+        commit_time = time("commit_time"),
+        converted = TEXTS.map(|column| format!("convert_from({column}, '{encoding}')")).join(", "),
+        arrays = arrays.join(", "),
+        returned = open(encoding),
     )
 }
 
-fn micros(parameter: u32) -> String {
-    format!("'epoch'::timestamptz + ${parameter}::bigint * interval '1 microsecond'")
-}
+/// A parameter of a statement.
+type Parameter<'a> = Box<dyn ToSql + Send + Sync + 'a>;
 
-/// Returns the parameters of [`insert`].
-pub(super) fn values<'a>(slot: &'a str, letter: &'a DeadLetter) -> Vec<Box<dyn ToSql + Send + Sync + 'a>> {
-    let Position { history: History { system_id, timeline }, commit_lsn, ordinal } = letter.position;
-    let mut all: Vec<Box<dyn ToSql + Send + Sync>> = vec![
+/// Returns the parameters of [`insert`]: the slot, and an array for each column.
+pub(super) fn values<'a>(slot: &'a str, letters: &'a [DeadLetter]) -> Vec<Parameter<'a>> {
+    fn array<'a, T: ToSql + Send + Sync + 'a>(
+        of: &'a [DeadLetter],
+        value: impl Fn(&'a DeadLetter) -> T,
+    ) -> Parameter<'a> {
+        Box::new(of.iter().map(value).collect::<Vec<T>>())
+    }
+    let mut all: Vec<Parameter<'a>> = vec![
         Box::new(slot),
-        Box::new(letter.state.name()),
-        Box::new(&letter.reason),
-        Box::new(&letter.error),
-        Box::new(i64::from(letter.attempts)),
-        Box::new(letter.at.unix_micros()),
-        Box::new(system_id.to_string()),
-        Box::new(i64::from(timeline)),
-        Box::new(commit_lsn.to_string()),
-        Box::new(ordinal.to_string()),
-        Box::new(letter.commit_time.unix_micros()),
-        Box::new(letter.event.payload.as_ref().map(|payload| signed(payload.len() as u64))),
-        Box::new(letter.sent_after.map(|sequence| sequence.to_string())),
+        array(letters, |letter| letter.state.name()),
+        array(letters, |letter| &letter.reason),
+        array(letters, |letter| &letter.error),
+        array(letters, |letter| i64::from(letter.attempts)),
+        array(letters, |letter| letter.at.unix_micros()),
+        array(letters, |letter| letter.position.history.system_id.to_string()),
+        array(letters, |letter| i64::from(letter.position.history.timeline)),
+        array(letters, |letter| letter.position.commit_lsn.to_string()),
+        array(letters, |letter| letter.position.ordinal.to_string()),
+        array(letters, |letter| letter.commit_time.unix_micros()),
+        array(letters, |letter| letter.event.payload.as_ref().map(|payload| signed(payload.len() as u64))),
+        array(letters, |letter| letter.sent_after.map(|sequence| sequence.to_string())),
     ];
-    all.extend(texts(&letter.event).map(|text| Box::new(text) as _));
+    all.extend((0..TEXTS.len()).map(|column| array(letters, |letter| texts(&letter.event)[column])));
     all
 }
 
