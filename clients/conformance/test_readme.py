@@ -194,8 +194,8 @@ def test_rust_and_a_c_compiler_install_the_program_from_a_git_url(tmp_path: Path
         "CARGO_TARGET_DIR": str(root / "build"),
     }
     # cargo would take our crates of an earlier commit as fresh, since it expects that sources from git never change.
-    for fingerprint in root.glob("build/release/.fingerprint/waljet*"):
-        shutil.rmtree(fingerprint)
+    for package in root.glob("build/release/build/waljet*"):
+        shutil.rmtree(package)
     [command] = re.findall(r"`(cargo install .*?)`", README)
     subprocess.run(command.replace("URL", ROOT.as_uri()).split(), cwd=tmp_path, env=variables, check=True)
     with new_machine(installed=root / "bin/waljet") as machine:
