@@ -11,7 +11,8 @@
 //! when                                       in which modes
 //! every 3 s                                  all, for readiness and status
 //! before the first message after a pause     those without fencing
-//! before an acknowledgement is returned      those without fencing; with fencing, only after a pause
+//! before an acknowledgement is returned      without fencing, unless it directly follows the previous one;
+//!                                            with fencing, only after a pause
 //! ```
 //!
 //! A response with the known creation time verifies all acknowledgements that arrived before the request was sent. An
@@ -20,6 +21,8 @@
 //!
 //! With fencing, a recreated stream rejects the relay's messages, unless other publishers have advanced it to exactly
 //! the expected sequence. That takes time, so only the first acknowledgement after a pause waits for a check.
+//! Without fencing, an acknowledgement gives the same evidence if it has the very next sequence, and follows the
+//! previous one too soon for a restart. A sender that waits for each acknowledgement then needs one round trip for it.
 //!
 //! Behind a leaf node or in a cluster, the stream's server can lose messages while the relay's connection stays open.
 //! Without fencing, nothing would reject the next message. So if the server had time to restart between two checks, and
@@ -86,6 +89,8 @@ pub(crate) struct StreamCheckBarrier {
     holds_messages: bool,
     /// Whether the next acknowledgement waits for a check.
     holds_next_ack: bool,
+    /// The sequence of the last acknowledgement without fencing, and when it arrived.
+    last_ack: Option<(u64, Instant)>,
     /// The acknowledgements that were not returned yet, oldest first.
     held: VecDeque<Ack>,
     /// How many acknowledgements at the front of `held` are verified.
@@ -147,6 +152,7 @@ impl StreamCheckBarrier {
             idle_since: now,
             holds_messages: false,
             holds_next_ack: false,
+            last_ack: None,
             held: VecDeque::new(),
             verified: 0,
             checks: 0,
@@ -184,12 +190,20 @@ impl StreamCheckBarrier {
 
     /// Returns `ack` at once if it needs no check. Otherwise holds it until a check has verified it.
     pub(crate) fn admit_ack(&mut self, ack: Ack, fenced: bool) -> Option<Ack> {
-        if fenced && !self.holds_next_ack && self.held.is_empty() {
+        let is_same_stream = fenced || self.follows_previous(ack, Instant::now());
+        if is_same_stream && !self.holds_next_ack && self.held.is_empty() {
             return Some(ack);
         }
         self.holds_next_ack = false;
         self.held.push_back(ack);
         None
+    }
+
+    /// Notes an acknowledgement, and returns whether it directly follows the previous one, in sequence and in time.
+    fn follows_previous(&mut self, ack: Ack, now: Instant) -> bool {
+        let previous = std::mem::replace(&mut self.last_ack, (!ack.duplicate).then_some((ack.sequence, now)));
+        let follows = |(sequence, at)| ack.sequence == sequence + 1 && now.duration_since(at) < RESTART_THRESHOLD;
+        !ack.duplicate && previous.is_some_and(follows)
     }
 
     /// Removes and returns the next verified acknowledgement.
@@ -203,10 +217,10 @@ impl StreamCheckBarrier {
         self.verified > 0
     }
 
-    /// Sets the pace of checks in `lanes` mode, where the next event of a key waits for the previous acknowledgement. A
-    /// check costs the server as much as many messages. So checks are spaced out while more messages are in flight than
+    /// Sets the pace of checks if the next event may wait for an earlier acknowledgement, as in `lanes` mode. A check
+    /// costs the server as much as many messages. So checks are spaced out while more messages are in flight than
     /// acknowledgements wait, and start at once otherwise.
-    pub(crate) fn pace_lanes(&mut self, in_flight: usize) {
+    pub(crate) fn pace(&mut self, in_flight: usize) {
         self.options.coalescing_window =
             if in_flight > self.unverified() { ACK_COALESCING_WINDOW } else { Duration::ZERO };
     }

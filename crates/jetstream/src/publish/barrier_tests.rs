@@ -110,6 +110,27 @@ fn messages_without_an_expected_sequence_wait_after_a_pause() {
     assert!(!barrier.blocks_sending());
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_the_next_sequence_soon_after_a_verified_one_needs_no_check() {
+    let (next, soon) = (Ack { token: 1, sequence: 2, duplicate: false }, RESTART_THRESHOLD / 2);
+    let table = [
+        (next, soon, true),
+        (next, RESTART_THRESHOLD, false),
+        (Ack { sequence: 3, ..next }, soon, false),
+        (Ack { sequence: 1, ..next }, soon, false),
+        (Ack { duplicate: true, ..next }, soon, false),
+    ];
+    for (second, pause, is_released) in table {
+        let (mut barrier, checked_at) = (barrier(Instant::now()), Instant::now() + ACK_COALESCING_WINDOW);
+        assert!(barrier.admit_ack(ack(0), false).is_none());
+        let reply = request_check(&mut barrier, checked_at);
+        barrier.handle_response(&reply, &response(CREATED, "outbox.>", 9), false, checked_at).unwrap();
+        assert_eq!(verified(&mut barrier), [0]);
+        tokio::time::advance(pause).await;
+        assert_eq!(barrier.admit_ack(second, false).is_some(), is_released, "{second:?} after {pause:?}");
+    }
+}
+
 #[test]
 fn a_changed_stream_is_reported_with_the_change() {
     let now = Instant::now();

@@ -20,6 +20,9 @@ use crate::publish::sink_state::{JetStreamSink, no_generation};
 /// The timeout for diagnosing a missing acknowledgement. After it, the fault is reported without a cause.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long confirmed size limits are not read again. Otherwise, each of many oversized events would cost two logins.
+const LIMITS_LIFETIME: Duration = Duration::from_millis(20);
+
 /// Faults after which the connections are replaced. Old requests may still be buffered in the client or the socket, and
 /// arrive late. Or a subscription was denied, which the server reports only once per connection.
 const NEEDS_RECONNECT: [Code; 6] = [
@@ -112,12 +115,14 @@ impl JetStreamSink {
     /// changed since the generation began, it ends the generation and makes the error retryable.
     pub(crate) async fn recheck_size_limit(&mut self, fault: Fault) -> Fault {
         let limits_at_start = self.generation.as_ref().map(|generation| generation.limits);
-        if fault.code != error::MESSAGE_TOO_LARGE {
+        let is_confirmed = self.limits_confirmed_at.is_some_and(|at| at.elapsed() < LIMITS_LIFETIME);
+        if fault.code != error::MESSAGE_TOO_LARGE || is_confirmed {
             return fault;
         }
         let fetched = limits::fetch_current(&self.nats, &self.known_servers, &self.stream.stream).await;
         let current_limits = fetched.map(|limits| limits.lowered_to(self.path_limit.limit(Instant::now())));
         if current_limits.is_none() || current_limits == limits_at_start {
+            self.limits_confirmed_at = current_limits.map(|_| Instant::now());
             return fault;
         }
         let fault =

@@ -44,7 +44,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use waljet_event::{Position, Subject};
 use waljet_fault::{Fault, shell_word};
-use waljet_pipeline::{Ack, IdDigest};
+use waljet_pipeline::{Ack, IdDigest, OutboundMessage};
 
 use crate::connect::api::StreamInfo;
 use crate::connect::raw_connection::OutgoingMessage;
@@ -221,6 +221,16 @@ impl FastBatches {
         (self.options.shared && self.verification == Verification::ReadBack).then_some(self.last_base)
     }
 
+    /// Returns whether another publisher could hide a duplicate in a batch, and no read-back would find it.
+    pub(crate) fn is_unverifiable(&self) -> bool {
+        self.options.shared && self.verification == Verification::Impossible
+    }
+
+    /// Returns whether only a batch of its own would show that another publisher has used the id of a message.
+    pub(crate) fn must_send_alone(&self, message: &OutboundMessage) -> bool {
+        self.is_unverifiable() && !message.has_uuid()
+    }
+
     /// Notes a last sequence that the server has reported. Other publishers move it while the relay is idle.
     pub(crate) fn stream_reached(&mut self, sequence: u64) {
         if self.options.shared && self.batch.is_none() {
@@ -324,7 +334,7 @@ impl FastBatches {
     /// Begins a batch with as many queued messages as it may have, if there are any.
     fn begin(&mut self, messages: &InFlightMessages, base: u64, now: Instant) {
         let mut len = self.waiting(messages).min(self.max_batch_len()) as u64;
-        if self.options.shared && self.verification == Verification::Impossible {
+        if self.is_unverifiable() {
             // Take only the leading events that have UUIDs. An event without one is sent alone.
             let has_uuid = |token: &u64| messages.get(*token).is_some_and(|sent| sent.message.has_uuid());
             len = len.min((self.next..self.next + len).take_while(has_uuid).count().max(1) as u64);

@@ -119,6 +119,12 @@ impl Generation {
         }
     }
 
+    /// Returns whether the caller may keep its next message until it has an earlier acknowledgement.
+    pub(crate) fn may_wait_for_acks(&self) -> bool {
+        matches!(self.mode, PublisherMode::Lanes | PublisherMode::Serial)
+            || self.batches.as_ref().is_some_and(FastBatches::is_unverifiable)
+    }
+
     /// In modes without batches, sends the messages that are ready, beginning with the token `next_out`; in mode
     /// `serial`, one at a time.
     pub(crate) fn send_unbatched_queue(&mut self, next_out: &mut u64, raw_connection: &mut RawConnection) {

@@ -58,6 +58,8 @@ pub(crate) struct ModeChooser {
     unclear_failures: u32,
     /// When automatic mode stopped using batches.
     batches_failed_at: Option<Instant>,
+    /// Whether automatic mode avoids batches for good, because each would have only one message.
+    has_given_up_batches: bool,
     stream: StreamTraits,
     /// The mode to use instead of `chain` if the stream is declared as shared; `None` if it is not.
     pub(crate) shared_fallback: Option<PublisherMode>,
@@ -89,6 +91,7 @@ impl ModeChooser {
             chain_paused_until: None,
             unclear_failures: 0,
             batches_failed_at: None,
+            has_given_up_batches: false,
             stream: StreamTraits::default(),
             shared_fallback: None,
             keeps_total_order: false,
@@ -134,6 +137,16 @@ impl ModeChooser {
         if !std::mem::replace(&mut self.stream.batches, are_accepted) {
             self.batches_failed_at = None;
         }
+    }
+
+    /// Replaces batches of one message by `lanes` mode, and returns `true`, if `auto` would choose that mode without
+    /// batches.
+    pub(crate) fn give_up_batches(&mut self) -> bool {
+        self.has_given_up_batches = self.choice == ModeChoice::Auto
+            && self.stream.expects_other_publishers
+            && self.shared_fallback != Some(PublisherMode::Serial)
+            && !self.keeps_total_order;
+        self.has_given_up_batches
     }
 
     /// Returns whether a generation in `mode` must end, because the stream no longer accepts its batches.
@@ -222,7 +235,7 @@ impl ModeChooser {
     fn batches_work(&self, now: Instant) -> bool {
         let has_failed_recently =
             self.batches_failed_at.is_some_and(|since| now.saturating_duration_since(since) < COOLDOWN_PERIOD);
-        self.stream.batches && !has_failed_recently
+        self.stream.batches && !has_failed_recently && !self.has_given_up_batches
     }
 
     /// Returns whether the relay appears to be the only publisher again, so that `chain` mode can be used.
@@ -367,6 +380,24 @@ mod tests {
         assert_eq!(modes.faster_mode(PublisherMode::Chain, now), None);
         assert_eq!(modes.faster_mode(PublisherMode::Chain, now + COOLDOWN_PERIOD), Some(PublisherMode::Fast));
         assert_eq!(modes.next(with, now + COOLDOWN_PERIOD), PublisherMode::Fast);
+    }
+
+    #[test]
+    fn batches_of_one_message_are_given_up_only_for_lanes() {
+        let now = Instant::now();
+        let auto = || ModeChooser::new(ModeChoice::Auto);
+        for (mut modes, stream, expected) in [
+            (auto(), SHARED, PublisherMode::Lanes),
+            (auto(), OWN, PublisherMode::Fast),
+            (ModeChooser::new(ModeChoice::Fast), SHARED, PublisherMode::Fast),
+            (ModeChooser { keeps_total_order: true, ..auto() }, SHARED, PublisherMode::Fast),
+            (ModeChooser { shared_fallback: Some(PublisherMode::Serial), ..auto() }, SHARED, PublisherMode::Fast),
+        ] {
+            let stream = StreamTraits { batches: true, ..stream };
+            assert_eq!(modes.next(stream, now), PublisherMode::Fast);
+            assert_eq!(modes.give_up_batches(), expected == PublisherMode::Lanes);
+            assert_eq!((modes.next(stream, now), modes.faster_mode(expected, now)), (expected, None));
+        }
     }
 
     #[test]

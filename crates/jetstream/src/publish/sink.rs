@@ -73,6 +73,11 @@ impl Sink for JetStreamSink {
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
         self.yield_to_replay();
         let Some(generation) = &mut self.generation else { return Err(no_generation()) };
+        let is_sent_alone = generation.batches.as_ref().is_some_and(|batches| batches.must_send_alone(message));
+        if is_sent_alone && self.publisher.has_keys && self.modes.give_up_batches() {
+            let what = "switching to lanes mode: a batch could hide that another publisher has used an event's id";
+            generation.ending.get_or_insert(GenerationEnd::known(None, Fault::new(error::MODE_CHANGE, what)));
+        }
         if generation.ending.is_some() {
             let fault = self.end_reason().await.fault;
             // The rejection may concern an earlier message, so it must not make this one a dead letter. It will recur
@@ -234,8 +239,8 @@ impl JetStreamSink {
     fn pass_to_barrier(&mut self, ack: Ack) -> Option<Ack> {
         let generation = self.generation.as_mut()?;
         let released_ack = self.barrier.admit_ack(ack, generation.is_fenced());
-        if generation.mode == PublisherMode::Lanes {
-            self.barrier.pace_lanes(generation.in_flight.len());
+        if generation.may_wait_for_acks() {
+            self.barrier.pace(generation.in_flight.len());
         }
         if released_ack.is_some() && !generation.is_verifying() {
             generation.reset_expected_sequence();

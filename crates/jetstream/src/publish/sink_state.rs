@@ -71,6 +71,8 @@ pub struct JetStreamSink {
     pub(crate) is_declared: bool,
     /// The size limit of any server between the relay and the stream.
     pub(crate) path_limit: PathLimit,
+    /// When a new connection last showed that the size limits are unchanged.
+    pub(crate) limits_confirmed_at: Option<Instant>,
     /// How long the server certainly remembers the ids of removed messages.
     pub(crate) dedup: DedupTracker,
     /// Whether the last generation ended while NATS was still storing an earlier copy of a message, which may yet
@@ -115,6 +117,7 @@ impl JetStreamSink {
             markers: false,
             is_declared: false,
             path_limit: PathLimit::default(),
+            limits_confirmed_at: None,
             dedup: DedupTracker::default(),
             doubt: false,
             generations: 0,

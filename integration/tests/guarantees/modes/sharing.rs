@@ -101,7 +101,7 @@ async fn events_of_another_cluster_on_the_same_subjects_are_reported_before_anyt
         detected.err
     );
     ensure!(detected.out.contains("shared = true") && detected.err.contains("in commit order"), "{}", detected.err);
-    found(&second, CODE).await?.says(&["another PostgreSQL cluster", "stream \"OUTBOX\""]);
+    found(&second, CODE).await?.says(&["another PostgreSQL cluster", "stream \"OUTBOX\"", "outbox.>"]);
     fails(&second, &["init", "--backfill"], 4, CODE).await?;
     until_true(&second, "NOT EXISTS (SELECT FROM pg_publication) AND NOT EXISTS (SELECT FROM pg_replication_slots)")
         .await
@@ -277,14 +277,19 @@ enum Meanwhile {
     LosesItsSlot,
 }
 
-async fn ids_that_consumed_messages_have_taken_are_dead_letters(batches: bool, relay: Meanwhile) -> Result<()> {
+async fn ids_that_consumed_messages_have_taken_are_dead_letters(
+    (batches, mode): (bool, &str),
+    relay: Meanwhile,
+) -> Result<()> {
     let work_queue = Config { retention: RetentionPolicy::WorkQueue, ..shared_stream(batches) };
     let mut rig = numbered_outbox(work_queue).await?;
     sql_on(&rig, "ALTER TABLE outbox ADD seq bigint GENERATED ALWAYS AS IDENTITY").await?;
     rig.set("outbox.columns.sequence", "seq")?;
+    rig.set("publisher.mode", mode)?;
     rig.up().await?;
     commit(&rig, 1, 1).await?;
     stored(&rig, 1).await?;
+    ensure!(rig.log().contains("switching to lanes mode") == (batches && mode == "auto"), "{}", rig.log());
     if relay != Meanwhile::Runs {
         rig.relay()?.terminate(LIMIT)?;
     }
@@ -318,19 +323,20 @@ async fn ids_that_consumed_messages_have_taken_are_dead_letters(batches: bool, r
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_that_consumed_messages_have_taken_are_dead_letters_in_fast_mode() -> Result<()> {
-    ids_that_consumed_messages_have_taken_are_dead_letters(true, Meanwhile::Runs).await?;
-    ids_that_consumed_messages_have_taken_are_dead_letters(true, Meanwhile::IsStopped).await
+    ids_that_consumed_messages_have_taken_are_dead_letters((true, "fast"), Meanwhile::Runs).await?;
+    ids_that_consumed_messages_have_taken_are_dead_letters((true, "fast"), Meanwhile::IsStopped).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_that_consumed_messages_have_taken_are_dead_letters_in_lanes_mode() -> Result<()> {
-    ids_that_consumed_messages_have_taken_are_dead_letters(false, Meanwhile::Runs).await?;
-    ids_that_consumed_messages_have_taken_are_dead_letters(false, Meanwhile::IsStopped).await
+    ids_that_consumed_messages_have_taken_are_dead_letters((false, "auto"), Meanwhile::Runs).await?;
+    ids_that_consumed_messages_have_taken_are_dead_letters((false, "auto"), Meanwhile::IsStopped).await?;
+    ids_that_consumed_messages_have_taken_are_dead_letters((true, "auto"), Meanwhile::IsStopped).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_that_consumed_messages_have_taken_are_dead_letters_in_a_catch_up() -> Result<()> {
-    ids_that_consumed_messages_have_taken_are_dead_letters(false, Meanwhile::LosesItsSlot).await
+    ids_that_consumed_messages_have_taken_are_dead_letters((false, "auto"), Meanwhile::LosesItsSlot).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
