@@ -130,6 +130,7 @@ pub(super) fn build(values: &Effective) -> Config {
             _ => DeadLetterStore::Postgres,
         },
         has_own_broker: values.has_own_nats,
+        sets_up_tables: false,
         max_store: (!values.is("serve.max_store", "all")).then(|| values.number("serve.max_store")),
         target_replays: values.list("deliver.replays"),
         reader_databases: ["dispatch.databases", "consumers.databases"]

@@ -156,6 +156,9 @@ pub struct Losses {
     pub all: Vec<Hint>,
     /// Whether some events are known not to come back, or a gap has to be accepted.
     pub loses_events: bool,
+    /// The dropped tables that `all` names.
+    #[serde(skip)]
+    dropped_tables: Vec<String>,
     /// What the steps have done with the recorded consumers, if they have come to them.
     #[serde(skip)]
     consumers: Option<Vec<ConsumerReport>>,
@@ -166,6 +169,17 @@ impl Losses {
     pub fn push_certain(&mut self, events: Hint) {
         self.all.push(events);
         self.loses_events = true;
+    }
+
+    /// Adds tables that were dropped before the relay had passed their last rows. Nobody can tell any more whether
+    /// there were such rows, so the result is incomplete.
+    fn add_dropped(&mut self, tables: &[String]) {
+        for table in tables {
+            if !self.dropped_tables.contains(table) {
+                self.dropped_tables.push(table.clone());
+                self.push_certain(hint!("the events that were unpublished when table {table} was dropped, if any"));
+            }
+        }
     }
 }
 

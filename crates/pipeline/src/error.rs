@@ -120,6 +120,8 @@ pub const ROWS_IN_DOUBT: Code = Code::gap("rows-in-doubt");
 pub const POLL_START: Code = Code::gap("poll-start");
 /// An outbox table has rows from before its relay, and nobody has decided whether they are published.
 pub const EXISTING_ROWS: Code = Code::halt("existing-rows");
+/// Rows were removed before the relay could read them.
+pub const ROWS_LOST: Code = Code::halt("rows-lost");
 /// An LSN or a position does not name one place in the stream.
 pub const POSITION_UNCLEAR: Code = Code::halt("position-unclear");
 /// A recorded round of polling has other rows now.
@@ -382,6 +384,14 @@ pub const CODES: &[(Code, &str)] = &[
          another relay has published already, and waljet does not guess. Run `waljet init --backfill` to publish all \
          of them, add `--where CONDITION` to publish only some, or run `waljet init --skip-existing` to publish none. \
          `waljet serve` waits for one of these commands, which then needs no NATS server.",
+    ),
+    (
+        ROWS_LOST,
+        "Rows of an outbox table were removed before the relay could read them, so their events are lost. Either they \
+         were deleted while a new table waited for its setup, or their table was dropped while no slot had its events. \
+         The relay continues with all other events, and `waljet status` lists the loss. Only your service can write \
+         these events again. Set up a tenant's table in the migration that creates it, and run `waljet wait` before \
+         you drop one.",
     ),
     (
         POLL_START,

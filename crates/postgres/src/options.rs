@@ -146,6 +146,8 @@ pub enum Unread {
     Locked,
     /// It is new, and has rows that an operator has to decide on.
     Undecided,
+    /// It is new, and has rows with the ids of another table's rows, on which an operator has to decide.
+    Copied,
     /// It is new, and the slot has yet to pass rows that the operator has excluded.
     Scheduled,
 }

@@ -72,12 +72,10 @@ pub fn prepare<'a>(
             );
             return Err(halt(CATCH_UP, what).hint(hint).asking_for(AcceptGap));
         }
-        if config.outbox.tables.is_empty() {
-            let what = if config.outbox.has_patterns() {
-                "no table can be read, so the events that a lost slot had not sent cannot be recovered"
-            } else {
-                "logical messages exist only in the WAL: those that a lost slot had not sent cannot be recovered"
-            };
+        if config.outbox.tables.is_empty() && (config.outbox.message_prefix.is_some() || !config.outbox.has_patterns())
+        {
+            let what =
+                "logical messages exist only in the WAL: those that a lost slot had not sent cannot be recovered";
             return Err(halt(CATCH_UP, what)
                 .hint(hint!("to continue without them: {}", AcceptGap))
                 .asking_for(AcceptGap));
@@ -115,6 +113,7 @@ pub fn prepare<'a>(
         {
             waljet_pipeline::log_fault!(warn, fault, "the period without a slot is not recorded");
         }
+        process.restored().dropped_tables.append(&mut servers.dropped);
         let tables = servers.tables(&mut recovery, process)?;
         Ok(Some(PreparedCatchUp {
             recovery,

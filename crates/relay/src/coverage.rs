@@ -7,10 +7,11 @@
 use std::collections::HashSet;
 
 use waljet_fault::Fault;
-use waljet_postgres::installation::coverage::{Coverage, explain};
+use waljet_pipeline::error::ROWS_LOST;
+use waljet_postgres::installation::coverage::{self, Coverage, explain};
 use waljet_postgres::{TableChanges, TableName, Unread};
 
-use crate::{Call, CheckpointStore, RelayOptions, patterns};
+use crate::{Call, CheckpointStore, RelayOptions, journal, patterns};
 
 /// Returns whether tables can come and go. A relay with only one table has nothing to continue with.
 pub fn applies(config: &RelayOptions) -> bool {
@@ -31,6 +32,31 @@ pub fn update(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
         let coverage = Coverage::read(&config.source).await?;
         coverage.store(&config.source).await?;
         Ok(coverage.changes)
+    })
+}
+
+/// Returns the names of the tables that were dropped before the relay had passed their last rows.
+pub fn dropped_too_early(config: &RelayOptions) -> Call<'_, Result<Vec<String>, Fault>> {
+    Box::pin(
+        async move { if applies(config) { coverage::dropped_too_early(&config.source).await } else { Ok(Vec::new()) } },
+    )
+}
+
+/// Logs and records that the relay continues without the last events of [those tables](dropped_too_early), because it
+/// has lost its slot. Returns their names.
+pub(crate) fn give_up_dropped(config: &RelayOptions) -> Call<'_, Result<Vec<String>, Fault>> {
+    Box::pin(async move {
+        let tables = dropped_too_early(config).await?;
+        let Some(first) = tables.first() else { return Ok(tables) };
+        let what = "tables were dropped, and any rows in them that the relay had not read are lost";
+        tracing::warn!(code = %ROWS_LOST, tables = tables.join(", "), "{what}");
+        if let Some(table) = journal::table(config, None)
+            && journal::usable_head(&table).await?.is_some()
+            && let Some(stored) = crate::checkpoint::load(config).await?
+        {
+            table.note_given_up(&format!("{ROWS_LOST}-{first}"), stored.at).await?;
+        }
+        Ok(tables)
     })
 }
 

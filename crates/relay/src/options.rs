@@ -51,6 +51,8 @@ pub struct RelayOptions {
     /// Whether NATS is the built-in server of `waljet serve`. No other relay publishes there, and its data is
     /// disposable.
     pub has_own_broker: bool,
+    /// Whether the relay does the work of `waljet init` for the new tables of its patterns, as in `serve` and `dev`.
+    pub sets_up_tables: bool,
     /// `serve.max_store`: the size limit of the built-in server's directory. `None` if it holds all retained events.
     pub max_store: Option<u64>,
     /// `deliver.replays`: the replays whose copies are retained for webhook targets.

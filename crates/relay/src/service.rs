@@ -88,6 +88,8 @@ pub struct RelayService<'a> {
     keeps_sequences: bool,
     /// Whether the checks before a start have seen the tables of the patterns, apart from the new ones.
     has_checked_tables: bool,
+    /// Whether the main loop was started again for a new table. It then ends as soon as it has caught up with that.
+    admits_tables: bool,
     process: ProcessState,
     handle: RelayHandle,
 }
@@ -109,6 +111,7 @@ impl<'a> RelayService<'a> {
             repair_target: None,
             keeps_sequences: false,
             has_checked_tables: false,
+            admits_tables: false,
             process,
             handle,
         })
@@ -156,7 +159,15 @@ impl<'a> RelayService<'a> {
             has_journal: self.config.why_no_journal().is_none(),
             max_attempts: if self.repair_target.is_some() { repairing::MAX_ATTEMPTS } else { u32::MAX },
         };
-        let mut process = Process { service: self, shutdown, traces, reporter, last_fault: None, is_new_gap: false };
+        let mut process = Process {
+            service: self,
+            shutdown,
+            traces,
+            reporter,
+            last_fault: None,
+            is_new_gap: false,
+            is_first_run: true,
+        };
         let faults = match Box::pin(main_loop(&mut process, &options)).await {
             Ok(faults) => faults,
             Err(ended) => return ended,
@@ -191,6 +202,7 @@ struct Process<'a> {
     last_fault: Option<Refilling>,
     /// Whether no catch-up has logged the current gap yet.
     is_new_gap: bool,
+    is_first_run: bool,
 }
 
 impl Process<'_> {
@@ -222,7 +234,10 @@ impl Relay for Process<'_> {
             // --accept-gap is about what was found at the start only.
             let is_first_start = !service.has_started.swap(true, Ordering::Relaxed);
             let gap = if service.on_gap == OnGap::Accept && is_first_start { Gap::Accept } else { Gap::Refuse };
-            let Err(failure) = Box::pin(service.publish(gap, self.traces, self.shutdown)).await else {
+            // The slot's source would only find the gap of the new table.
+            let only_checks =
+                std::mem::take(&mut self.is_first_run) && service.admits_tables && !service.config.polls();
+            let Err(failure) = Box::pin(service.publish(gap, only_checks, self.traces, self.shutdown)).await else {
                 return Err(Ok(()));
             };
             if has_other_tables(&failure) {
@@ -259,6 +274,9 @@ impl Relay for Process<'_> {
         }
         match Box::pin(self.service.catch_up(self.shutdown, self.reporter)).await {
             Ok(RunOutcome::Stopped) => Err(Err(stopped_during_fault(Step::CatchUp))),
+            Ok(RunOutcome::Done) if self.service.admits_tables => {
+                Err(Err(Fault::new(TABLES_CHANGED, "the checkpoint now covers the new tables").into()))
+            }
             Ok(RunOutcome::Done) => Ok(Ok(())),
             Err(failure) if has_other_tables(&failure) => Err(Err(failure)),
             Err(failure) => Ok(Err(failure.faults)),

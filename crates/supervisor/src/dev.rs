@@ -96,6 +96,7 @@ impl Dev {
         let nats_port = settings::avoid_other_instances(&mut settings, &others).or(nats_port);
         inputs.settings = Some(settings.clone());
         let mut config = waljet_config::load(&inputs).map_err(Failure::usage)?;
+        config.relay.sets_up_tables = true;
         settings::check(&config)?;
         config.admin_is_open = settings::opens_admin(&config);
         let (database, nats_url) = (&config.servers.database, settings.nats_url.clone());

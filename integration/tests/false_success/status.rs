@@ -160,7 +160,7 @@ async fn a_long_insert_is_not_logged_as_a_fault() -> Result<()> {
     service.batch_execute(&format!("BEGIN; {insert}")).await?;
     rig.start_relay()?;
     // The first boundary of the journal waits for the insert. Other waits are logged after 2 s.
-    let has_waited = "EXISTS (SELECT FROM pg_stat_activity WHERE query LIKE 'SELECT DISTINCT virtualtransaction%' \
+    let has_waited = "EXISTS (SELECT FROM pg_stat_activity WHERE query LIKE 'SELECT virtualtransaction%' \
                       AND query_start > backend_start + interval '4 s')";
     until_true(&rig, has_waited).await.with_context(|| rig.log())?;
     service.batch_execute("COMMIT").await?;

@@ -11,6 +11,7 @@ mod messages;
 mod migrations;
 mod patterns;
 mod producers;
+mod removed_rows;
 mod retention;
 mod routes;
 mod subject_column;

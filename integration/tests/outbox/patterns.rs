@@ -7,10 +7,10 @@ use waljet_testbed::Rig;
 use super::tables::{configure, create, has, publish, status_says, succeeds, until_passed, with_tenants, write};
 use super::{events, header};
 
-const SOURCES: [&str; 2] = ["wal", "poll"];
+pub(super) const SOURCES: [&str; 2] = ["wal", "poll"];
 
 /// Sets up a relay for only a pattern, which matches no table yet.
-async fn without_tenants(source: &str) -> Result<Rig> {
+pub(super) async fn without_tenants(source: &str) -> Result<Rig> {
     let mut rig = newest().await?;
     rig.set("postgres.source", source)?;
     rig.set("nats.duplicate_window", "100ms")?;
@@ -21,13 +21,13 @@ async fn without_tenants(source: &str) -> Result<Rig> {
     Ok(rig)
 }
 
-async fn start(rig: &mut Rig) -> Result<()> {
+pub(super) async fn start(rig: &mut Rig) -> Result<()> {
     rig.start_relay()?;
     rig.ready().await
 }
 
 /// Creates a tenant, and leaves the rest to `waljet init`.
-async fn admit(rig: &Rig, tenant: &str) -> Result<()> {
+pub(super) async fn admit(rig: &Rig, tenant: &str) -> Result<()> {
     create(rig, tenant).await?;
     succeeds(rig, &["init"]).await.map(drop)
 }
@@ -57,6 +57,8 @@ async fn a_relay_runs_before_its_first_tenant_and_after_its_last() -> Result<()>
         write(&rig, "t_b", &[1]).await?;
         has(&rig, &[("t_a", &[1, 2]), ("t_b", &[1])]).await?;
         ensure!(!rig.log().contains("\"ERROR\""), "{}", rig.log());
+        ensure!(rig.polls() || !rig.log().contains("publishing the missing events"), "{}", rig.log());
+        ensure!(rig.polls() || !rig.log().contains("stopped at a gap"), "{}", rig.log());
     }
     Ok(())
 }

@@ -298,7 +298,10 @@ async fn the_only_table_does_not_inherit_the_snapshot_of_the_one_before() -> Res
     until_passed(&rig, "a").await?;
     rig.relay()?.terminate(LIMIT)?;
     rig.set("outbox.table", "a.outbox")?;
-    fails(&rig, &["run"], 4, "existing-rows").await?.hints(&["table = \"public.outbox\""]);
+    for xid in ["", "xid"] {
+        rig.set("outbox.columns.xid", xid)?;
+        fails(&rig, &["run"], 4, "existing-rows").await?.hints(&["table = \"public.outbox\""]);
+    }
     configure(&mut rig, &["public"])?;
     succeeds(&rig, &["init", "--backfill"]).await?;
     rig.start_relay()?;

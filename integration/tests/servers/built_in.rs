@@ -31,3 +31,24 @@ async fn a_new_consumer_without_a_dispatcher_gets_the_evicted_events() -> Result
     ensure!(count(&url, in_order).await? == 1);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_sets_up_the_table_of_a_new_tenant() -> Result<()> {
+    for source in ["wal", "poll"] {
+        let rig = newest().await?;
+        std::fs::remove_file(rig.config())?;
+        std::os::unix::fs::symlink(Pair::newest()?.nats, rig.config().with_file_name("nats-server"))?;
+        let (mut terminal, url) = (Terminal::open(&rig)?, rig.postgres.url());
+        terminal.run(&format!("export DATABASE_URL={url} WALJET_POSTGRES__SOURCE={source} TMPDIR=\"$PWD\""))?;
+        terminal.run("export WALJET_OUTBOX__TABLE='t_*.outbox'")?;
+        sql_on(&rig, include_str!("../../../migrations/0001_outbox.up.sql")).await?;
+        let mut serve = terminal.start("waljet serve")?;
+        rig.ready().await.with_context(|| serve.log())?;
+        let create = "CREATE SCHEMA t_a; CREATE TABLE t_a.outbox (LIKE outbox INCLUDING ALL); SET search_path = t_a;";
+        sql_on(&rig, &format!("{create} {}", EVENT.repeat(2))).await?;
+        let is_published = "EXISTS (SELECT FROM waljet.checkpoint WHERE stream_sequence = 2)";
+        until_true(&rig, is_published).await.with_context(|| serve.log())?;
+        serve.terminate(LIMIT)?;
+    }
+    Ok(())
+}

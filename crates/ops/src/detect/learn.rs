@@ -35,6 +35,8 @@ pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &
     let (mut headers, mut warnings) = (Vec::<Header>::new(), Vec::new());
     // The filters and single subjects that the events can have. `route.subjects` must cover all of them.
     let (mut template_filters, mut subjects) = (Vec::new(), Vec::new());
+    // Whether an earlier table may have numbers without a prefix as its ids. Those of a kept section are not known.
+    let mut has_plain_numbers = plan.first_section() > 0;
     for (index, (table, pairs)) in (plan.first_section()..).zip(plan.tables.iter_mut().zip(pairs)) {
         if !pairs.messages.is_empty() {
             let sources = SourceColumns::new(pairs, table.sample, &table.columns, redaction);
@@ -49,7 +51,7 @@ pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &
                     SubjectRange::Values(values) => subjects.extend(values),
                 }
             }
-            learner.learn_id(index == 0);
+            learner.learn_id(index == 0, has_plain_numbers);
             learner.learn_body();
             // Header templates apply to all tables, so the first table that has a header decides.
             let mut new_headers = learner.learn_headers();
@@ -58,6 +60,8 @@ pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &
             warnings.extend(learner.warnings());
             table.is_learned = true;
         }
+        let is_plain = table.id_prefix.as_ref().map_or(index == 0, |prefix| prefix.text.is_empty());
+        has_plain_numbers |= is_plain && table.columns.id.is_some_and(|id| id.type_name.starts_with("int"));
         subjects.extend(table.columns.subject.into_iter().flat_map(texts).map(str::to_owned));
     }
     plan.headers = headers;
@@ -176,7 +180,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     /// Learns the id column and its prefix, if the `Nats-Msg-Id` of the messages has that form.
-    fn learn_id(&mut self, is_first_table: bool) {
+    fn learn_id(&mut self, is_first_table: bool, follows_plain_numbers: bool) {
         let (observed, mut findings) = (self.observe(|message| message.header(MSG_ID)), TemplateFindings::default());
         let Some(text) = Text::learn(self.sources, ("id", "the id"), false, &observed, &mut findings) else { return };
         let (prefix, source) = match text.0.as_slice() {
@@ -190,6 +194,16 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         self.table.columns.id = Some(column);
         // The tables of a pattern may have the same ids, which only the prefix of each table keeps apart.
         if self.table.sample.name.is_pattern() && column.type_name != "uuid" {
+            return;
+        }
+        // Two tables that both count from 1 would take each other's events for duplicates.
+        if follows_plain_numbers && prefix.is_empty() && column.is_serial {
+            let doubt = "Your present relay sends these ids without a prefix, but another table may have the same \
+                         numbers, and NATS would reject the second event as a duplicate. The prefix changes the ids that \
+                         consumers see. If the other tables cannot have these numbers, set id_prefix = \"\".";
+            let name = self.table.sample.name.to_string();
+            let text = name.chars().filter(char::is_ascii_graphic).take(MAX_PREFIX_LENGTH - 1).chain([':']).collect();
+            self.table.id_prefix = Some(Learned { text, doubts: vec![doubt.to_owned()] });
             return;
         }
         // Additional tables get a default prefix for numeric ids, so for them an empty prefix must be written out.

@@ -4,8 +4,9 @@
 //! relay keeps publishing its other tables, and then publishes the chosen rows with a catch-up.
 
 use waljet_config::error::CONFIG_CONFLICT;
-use waljet_fault::{counted, hint};
-use waljet_job::{Failure, Job, halt};
+use waljet_fault::{Fault, counted, hint};
+use waljet_job::{Exit, Failure, Job, halt};
+use waljet_postgres::installation::coverage::{Coverage, DeletedRows, reject_copies};
 use waljet_postgres::installation::existing_rows;
 use waljet_postgres::{TableChanges, TableName, Unread};
 use waljet_relay::{RelayOptions, coverage, patterns, takeover};
@@ -24,6 +25,8 @@ pub struct AddedRows {
     published: Option<String>,
     /// Whether an operator has typed the answer.
     is_command: bool,
+    /// The rows that the tables have lost while they waited.
+    deleted: Vec<Fault>,
 }
 
 impl AddedRows {
@@ -38,8 +41,12 @@ impl AddedRows {
                 (request.backfill, request.condition) = (false, None);
             }
             // The setup reports a database that it cannot use, and grants what the relay lacks.
-            let (true, Ok(changes)) = (coverage::applies(relay), coverage::read(relay).await) else { return Ok(None) };
-            let mut added = Self { has_answer: false, published: None, is_command: request.is_command };
+            let read = if coverage::applies(relay) { Box::pin(Coverage::read(&relay.source)).await.ok() } else { None };
+            let Some(Coverage { changes, deleted, .. }) = read else { return Ok(None) };
+            // An operator who skips the existing rows gives up the deleted ones, too.
+            let is_reported = request.is_command && !request.skip_existing;
+            let deleted = deleted.iter().filter(|_| is_reported).map(DeletedRows::fault).collect();
+            let mut added = Self { has_answer: false, published: None, is_command: request.is_command, deleted };
             if !changes.pending.is_empty() || coverage::first_waiting(relay, &changes).is_some() {
                 added.has_answer = request.backfill || request.skip_existing;
                 if request.backfill {
@@ -52,7 +59,7 @@ impl AddedRows {
         })
     }
 
-    /// Records the answer once the tables are set up. Fails if a table still waits for one.
+    /// Records the answer once the tables are set up. Fails if a table still waits for one, or has lost rows.
     pub fn record<'a>(self, relay: &'a RelayOptions, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
         Box::pin(async move {
             let left_out = coverage::faults(relay, &relay.source.changes).filter(|(why, _)| *why != Unread::Dropped);
@@ -61,7 +68,8 @@ impl AddedRows {
             }
             let changes = coverage::update(relay).await?;
             // An earlier answer can be replaced as long as the relay does not read the table.
-            let takes_answer = |unread: Unread| matches!(unread, Unread::Undecided | Unread::Scheduled);
+            let takes_answer =
+                |unread: Unread| matches!(unread, Unread::Undecided | Unread::Copied | Unread::Scheduled);
             let is_asked =
                 |table: &TableName| changes.unread.iter().any(|(name, why)| name == table && takes_answer(*why));
             match only(relay, is_asked).filter(|_| self.has_answer) {
@@ -71,12 +79,19 @@ impl AddedRows {
             }
             let is_open = |unread: Unread| match unread {
                 Unread::Dropped | Unread::Scheduled | Unread::Locked => false,
-                Unread::Undecided => !self.has_answer,
+                Unread::Undecided | Unread::Copied => !self.has_answer,
                 _ => true,
             };
             let open = coverage::faults(relay, &changes).filter(|(unread, _)| is_open(*unread));
             let open: Vec<_> = open.map(|(_, fault)| fault).collect();
-            if open.is_empty() { Ok(()) } else { Err(Failure::usage(open)) }
+            if !open.is_empty() {
+                return Err(Failure::usage(open));
+            }
+            if self.deleted.is_empty() {
+                return Ok(());
+            }
+            reporter.remark("all tables are set up, and the relay publishes their remaining rows");
+            Err(Failure { exit: Exit::CheckFault, faults: self.deleted })
         })
     }
 
@@ -88,6 +103,9 @@ impl AddedRows {
     ) -> Result<(), Failure> {
         if let Some(condition) = &self.published {
             condition::check_sql(added, condition).await?;
+            reject_copies(&relay.source, &added.source.tables, condition)
+                .await
+                .map_err(|fault| Failure::usage([fault]))?;
         }
         let excluded = takeover::record_added(relay, added, self.published.as_deref()).await?;
         let tables = added.table_names();

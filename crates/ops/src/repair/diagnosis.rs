@@ -24,6 +24,7 @@ use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED,
 use waljet_postgres::installation::Installation;
 use waljet_postgres::timers::Timers;
 use waljet_relay::catch_up::{StreamFound, forecast};
+use waljet_relay::coverage::dropped_too_early;
 use waljet_relay::journal::Restore;
 use waljet_relay::observe::{Depth, add_holes, observe};
 use waljet_relay::preflight::Preflight;
@@ -101,6 +102,9 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
         // Only a run of the relay can verify an unproven checkpoint, so a dry run just lists it as unchecked.
         if !repair.found.is_empty() || is_unproven && request.effect.is_confirmed() {
             repair.plan_catch_up(relay, needs_table);
+            if relay.polls() || diagnosis.causes.contains(&Cause::SlotLost) {
+                repair.losses.add_dropped(&dropped_too_early(relay).await?);
+            }
             if needs_table && journal::is_record_only(relay).await? {
                 repair.repeats.push(REPEATS_AFTER_CRASH.into());
             }

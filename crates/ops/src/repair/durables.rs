@@ -22,11 +22,12 @@ const NOT_RESTORED_TEXT: &str = "it is not at its recorded position; restoring i
 impl Losses {
     /// Adds what the steps have found out only while they ran.
     pub fn add_restored(&mut self, restored: Restored) {
-        let Restored { without_row, not_stored, evicted, out_of_order, consumers } = restored;
+        let Restored { without_row, not_stored, evicted, out_of_order, dropped_tables, consumers } = restored;
         // The plan has usually counted these already.
         if without_row > 0 && !self.loses_events {
             self.push_certain(hint!("{} without a row in the outbox", counted(without_row, "event")));
         }
+        self.add_dropped(&dropped_tables);
         let replay = || command("replay --since TIME --yes");
         if not_stored > 0 {
             let events = counted(not_stored, "event");

@@ -22,20 +22,25 @@
 //!
 //! Release 0.7.0 would apply the snapshot to a new table, so a mark (see `schema/README.md`) stops it while there is one.
 
+mod copies;
+mod explain;
 mod identities;
 mod records;
+mod removed;
 mod switch;
 
 use std::collections::{HashMap, HashSet};
 
-use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint, shell_option};
+use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
-use waljet_pipeline::error::{EXISTING_ROWS, OUTBOX_RENAMED};
+use waljet_pipeline::error::OUTBOX_RENAMED;
 
+pub use self::copies::reject_copies;
+pub use self::explain::explain;
 pub use self::identities::identities;
 pub(crate) use self::records::TABLE;
 use self::records::{CONTEXT, COVERED, FORMER, PATTERN, PENDING, Record, Stored, WAITING, as_owner, mark_sql, upsert};
+pub use self::removed::{DeletedRows, dropped_too_early};
 pub use self::switch::reject_switch;
 use super::earlier_rows::Recording;
 use super::existing_rows::IS_READABLE;
@@ -44,7 +49,7 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::row::{flag, parsed, text};
 use crate::connect::server_error::ServerError;
-use crate::error::{COLUMN_MISSING, POLL_XID, PRIVILEGE, PUBLICATION_TABLE, TABLE_MISSING};
+use crate::error::TABLE_MISSING;
 use crate::options::{Moment, Pending, SourceOptions, SourceTable, TableChanges, TableName, Unread};
 use crate::outbox::time_zone::ColumnTypes;
 use crate::setup::polling::objects::are_prepared;
@@ -63,6 +68,10 @@ struct Found {
 pub struct Coverage {
     /// The tables that are not simply covered.
     pub changes: TableChanges,
+    /// The new tables that have lost rows while they waited.
+    pub deleted: Vec<DeletedRows>,
+    /// The OIDs of the tables that were dropped since the last record, and whose last events may be only in the WAL.
+    dropped: Vec<u32>,
     /// The records that are missing or outdated.
     outdated: Vec<Record>,
     /// The names of the records that describe no table any more.
@@ -187,6 +196,13 @@ impl Coverage {
         let is_forgotten = |oid: &&u32| forgets && records.iter().all(|record| record.oid != **oid);
         let mut dropped: Vec<Oid> = coverage.changes.dropped.iter().map(|(_, oid)| *oid).collect();
         dropped.extend(gone.iter().filter(is_forgotten).chain(former.iter().map(|one| &one.oid)).map(|oid| Oid(*oid)));
+        let was_read = |oid: &u32| {
+            listed.contains(oid) || stored.records.iter().any(|one| one.oid == *oid && one.pending().is_some())
+        };
+        if source.polled.is_none() {
+            coverage.dropped =
+                dropped.iter().map(|oid| oid.0).filter(|oid| gone.contains(oid) && was_read(oid)).collect();
+        }
         coverage.fingerprints = stored
             .publication
             .as_ref()
@@ -216,6 +232,7 @@ impl Coverage {
         let is_matched = |table: &SourceTable| source.patterns.matched.contains_key(&table.name);
         let mut matched = source.tables.iter().filter(|table| is_matched(table)).count()
             - new.iter().filter(|(table, _)| is_matched(table)).count();
+        let mut verdicts = Vec::new();
         for (((table @ SourceTable { name, .. }, found), state), types) in new.iter().zip(&published.all).zip(&types) {
             let candidate = source.patterns.of(name).map(|pattern| Candidate { name, pattern, types });
             let search = candidate.as_ref().and_then(|one| stored.search_before(&one.pattern.table.name, found.oid));
@@ -235,8 +252,24 @@ impl Coverage {
                     history => history?.then_some(Unread::Undecided),
                 },
             };
-            let quoted = name.quoted();
-            let is_own = |record: &&Record| record.name == quoted && (candidate.is_none() || record.oid == found.oid);
+            verdicts.push((unread, decision, search));
+        }
+        // The tables that have appeared since their pattern was configured, and that nobody has decided on.
+        let (mut admitted, mut waited) = (Vec::new(), Vec::new());
+        for ((table, found), (unread, decision, search)) in new.iter().zip(&verdicts) {
+            if decision.is_none() && search.is_some() {
+                let has_waited = records.iter().any(|record| record.oid == found.oid && record.state == WAITING);
+                admitted.extend(unread.is_none().then_some(*table));
+                waited.extend((has_waited || unread.is_some()).then_some(&table.name));
+            }
+        }
+        let covered: Vec<&SourceTable> = source.tables.iter().filter(|table| !names.contains(&table.name)).collect();
+        let copies = copies::find(control, source, (&admitted, "true"), &covered).await;
+        self.deleted = DeletedRows::read(control, &waited).await?;
+        for ((SourceTable { name, .. }, found), (unread, decision, search)) in new.iter().zip(verdicts) {
+            let (quoted, unread) = (name.quoted(), unread.or(copies.contains_key(name).then_some(Unread::Copied)));
+            let is_matched = source.patterns.matched.contains_key(name);
+            let is_own = |record: &&Record| record.name == quoted && (!is_matched || record.oid == found.oid);
             if unread.is_none() && decision.is_none() {
                 self.outdated.retain(|record| record.name != quoted);
                 self.outdated.push(Record::of(source, name, found.oid, PENDING[0].0));
@@ -301,6 +334,21 @@ impl Coverage {
                 "UPDATE waljet.checkpoint SET publication = {after} WHERE slot = {slot} AND publication = {before} \
                  RETURNING NULL"
             ));
+        }
+        for deleted in self.deleted.iter().filter(|deleted| self.changes.is_pending(&deleted.table)) {
+            deleted.give_up(source).await?;
+        }
+        if !self.dropped.is_empty() {
+            let oids: Vec<String> = self.dropped.iter().map(ToString::to_string).collect();
+            // This comes first, while the records still have their OIDs.
+            statements.insert(
+                0,
+                format!(
+                    "UPDATE waljet.{TABLE} SET not_before = pg_current_wal_lsn() \
+                 WHERE slot = {slot} AND outbox = ANY ('{{{}}}') AND not_before IS NULL RETURNING NULL",
+                    oids.join(",")
+                ),
+            );
         }
         if let Some(is_needed) = self.mark {
             source.connect.rows("mark that the relay has new tables", &mark_sql(&source.slot, is_needed)).await?;
@@ -419,61 +467,6 @@ pub async fn permit(recording: &Recording, table: &TableName, has_excluded_rows:
         quote_literal(&table.quoted())
     );
     as_owner(&recording.control, &upsert(&row)).await.map(drop)
-}
-
-/// Returns why a table is left out, and what to do about it.
-#[must_use]
-pub fn explain(source: &SourceOptions, table: &TableName, unread: Unread) -> Fault {
-    // The table of a new tenant usually lacks the relay's privileges, too.
-    let init = match source.patterns.of(table) {
-        Some(_) => {
-            let init = command(format!("init {}", shell_option("--grant-to", source.connect.user())));
-            hint!("as the role that has set up waljet, if it is a member of the table's owner: {}", init)
-        }
-        None => command("init"),
-    };
-    let (code, why, advice) = match unread {
-        Unread::Dropped => {
-            return Fault::new(TABLE_MISSING, format!("table {table} was dropped, and the relay continues without it"))
-                .hint("remove it from the configuration");
-        }
-        Unread::Unpublished => {
-            (PUBLICATION_TABLE, format!("publication {:?} does not send its rows", source.publication), init)
-        }
-        Unread::Unprepared => (POLL_XID, "it is not set up for polling".to_owned(), init),
-        Unread::Unfit => {
-            let columns = source.patterns.of(table).map(|pattern| pattern.table.columns.join(", ")).unwrap_or_default();
-            let why = format!("it matches a pattern, but lacks one of the columns {columns}");
-            (COLUMN_MISSING, why, "add the column; if the table is no outbox, narrow the pattern".into())
-        }
-        Unread::Locked => (
-            EXISTING_ROWS,
-            "another session has locked it, so waljet cannot look at its rows".to_owned(),
-            "a running relay tries again by itself".into(),
-        ),
-        Unread::TooMany => return patterns::too_many(&format!("the events of table {table} wait")),
-        Unread::Unreadable => {
-            let role = source.connect.user();
-            let what = format!("the events of table {table} wait, and role {role:?} may not read it");
-            return table.hint_select(Fault::new(PRIVILEGE, what), role);
-        }
-        Unread::Undecided => (
-            EXISTING_ROWS,
-            "it has rows from before it was added, and waljet cannot tell whether they have been published".to_owned(),
-            hint!(
-                "to publish all of them: {}; to publish those that your previous relay has not sent: {}; to publish none: {}",
-                command("init --backfill"),
-                command("init --backfill --where CONDITION"),
-                command("init --skip-existing")
-            ),
-        ),
-        Unread::Scheduled => (
-            EXISTING_ROWS,
-            "the relay has yet to pass its excluded rows in the WAL".to_owned(),
-            "a running relay then adds the table by itself".into(),
-        ),
-    };
-    Fault::new(code, format!("the events of table {table} wait: {why}")).hint(advice)
 }
 
 /// Looks up each configured table.

@@ -133,7 +133,8 @@ async fn find(
         TableName::listed(named.iter().copied())
     );
     let table = |row| Ok((TableName::new(text(row, "nspname"), text(row, "relname")), Oid(parsed(row, "oid")?)));
-    let mut found: Vec<_> = control.rows(CONTEXT, &sql).await?.iter().map(table).collect::<Result<_, Fault>>()?;
+    let mut found: Vec<_> =
+        control.repeated(CONTEXT, "", &[&sql]).await?.iter().map(table).collect::<Result<_, Fault>>()?;
     found.retain(|(name, _)| may_match(name));
     Ok(found)
 }

@@ -1,11 +1,14 @@
-//! Adds the tables that match a pattern to an existing publication, for `waljet init`.
+//! Adds the tables that match a pattern to an existing publication, for `waljet init` and `waljet serve`.
 
+use futures_util::future::BoxFuture;
 use waljet_fault::{Fault, hint};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::error::PRIVILEGE;
-use crate::options::{SourceOptions, TableName};
+use crate::options::{SourceOptions, TableChanges, TableName, Unread};
+use crate::setup::polling::conditions::Conditions;
+use crate::setup::polling::objects::prepare_table;
 use crate::setup::publication::{Membership, Published};
 use crate::setup::slot;
 use crate::sql::{quote_ident, quote_literal};
@@ -82,4 +85,49 @@ pub(crate) async fn add(
         control.rows("add tables to the publication", &statement(&source.publication, tables)).await?;
     }
     Ok(!tables.is_empty())
+}
+
+/// Adds the matching tables that wait for that to the publication, or prepares them for polling. Leaves out those that
+/// the role does not own.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub fn set_up_new_tables<'a>(source: &'a SourceOptions, changes: &'a TableChanges) -> BoxFuture<'a, Result<(), Fault>> {
+    Box::pin(async move {
+        let waits = |name: &TableName| {
+            let needs_setup = |why: &Unread| matches!(why, Unread::Unpublished | Unread::Unprepared);
+            source.patterns.matched.contains_key(name)
+                && changes.unread.iter().any(|(table, why)| table == name && needs_setup(why))
+        };
+        let waiting: Vec<_> = source.tables.iter().map(|table| &table.name).filter(|name| waits(name)).collect();
+        if waiting.is_empty() {
+            return Ok(());
+        }
+        let sql = format!(
+            "SELECT FROM pg_class WHERE oid = listed.oid AND pg_has_role(relowner, 'USAGE') AND ({} OR EXISTS \
+             (SELECT FROM pg_publication WHERE pubname = {} AND pg_has_role(pubowner, 'USAGE')))",
+            source.polled.is_some(),
+            quote_literal(&source.publication)
+        );
+        let (control, listed) =
+            (source.connect.acquire().await?, Vec::from_iter(waiting.iter().map(|name| (*name, []))));
+        let owned = control.rows_of_each("read the owners of the new tables", [], listed, &sql).await?;
+        let owned: Vec<_> =
+            waiting.into_iter().zip(owned).filter(|(_, rows)| !rows.is_empty()).map(|(name, _)| name).collect();
+        let mut new = source.clone();
+        new.tables.retain(|table| owned.contains(&&table.name));
+        if let Some(polled) = &mut new.polled {
+            polled.retain(|table| owned.contains(&&table.name));
+            for found in Conditions::read_all(&control, polled, None).await?.iter().flatten() {
+                if found.before_init().is_empty() {
+                    prepare_table(&control, found, true).await?;
+                }
+            }
+        } else if !owned.is_empty() {
+            add(&control, &new, &Published::read(&control, &new).await?).await?;
+        }
+        control.keep_open();
+        Ok(())
+    })
 }

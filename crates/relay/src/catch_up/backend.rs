@@ -78,6 +78,8 @@ pub(super) struct RecoveryServers<Lock = Arc<RecoveryLock>> {
     slot: Option<SlotState>,
     /// The source that reads the rows of the snapshot. Set by `snapshot`, and moved out by `take_source`.
     source: Option<TableSource>,
+    /// The dropped tables whose last events the catch-up has given up.
+    pub(super) dropped: Vec<String>,
 }
 
 /// Builds the SQL condition for the rows of a table that a catch-up may publish. `None` selects all rows.
@@ -117,12 +119,11 @@ impl RecoveryServers<()> {
         // A polling relay notices this when it takes its lease.
         let uses_snapshot = compare == Compare::Unconfirmed && config.checkpoint.store == CheckpointStore::Postgres;
         if let [(table, name)] = tables[..]
-            && let Some(xid) = &table.columns.xid
             && uses_snapshot
             && !config.polls()
             && !coverage::applies(&config)
         {
-            reject_switch(&config.source, name, xid).await?;
+            reject_switch(&config.source, name, table.columns.xid.as_deref()).await?;
         }
         let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
         let unsent = Box::pin(Installation::inspect(&config.source)).await?.unsent_rows().await?;
@@ -154,6 +155,7 @@ impl RecoveryServers<()> {
             ages,
             slot: None,
             source: None,
+            dropped: Vec::new(),
         })
     }
 
@@ -175,6 +177,7 @@ impl RecoveryServers<()> {
             ages,
             slot,
             source,
+            dropped: Vec::new(),
         }
     }
 }
@@ -340,6 +343,9 @@ impl RecoveryBackend for RecoveryServers {
             }
         };
         self.source = Some(source);
+        if !kept && !self.config.polls() {
+            self.dropped = coverage::give_up_dropped(&self.config).await?;
+        }
         Ok(snapshot)
     }
 }

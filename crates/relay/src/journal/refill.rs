@@ -255,11 +255,13 @@ impl<B: BrokerView> Attempt<'_, B> {
             log_fault!(debug, fault, "the durable consumers have no record until a relay runs");
         }
         let Republication { without_row, not_stored, evicted, out_of_order, .. } = done;
+        let dropped_tables = std::mem::take(&mut self.process.restored().dropped_tables);
         *self.process.restored() = Restored {
             without_row,
             not_stored,
             evicted,
             out_of_order,
+            dropped_tables,
             consumers: consumers.map(ConsumerRestore::finish),
         };
         Ok(finished)

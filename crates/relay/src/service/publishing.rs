@@ -10,12 +10,13 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::field::display;
 use tracing::{info, warn};
+use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, Finding, Hint, counted};
 use waljet_jetstream::JetStreamSink;
 use waljet_job::error::ABORTED;
 use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_pipeline::diagnosis::gap::with_new_slot;
-use waljet_pipeline::error::{NOT_DRAINED, SLOT_INVALIDATED, WAL_REMOVED};
+use waljet_pipeline::error::{NOT_DRAINED, PUBLICATION_CHANGED, SLOT_INVALIDATED, WAL_REMOVED};
 use waljet_pipeline::restore::catch_up::Policy;
 use waljet_pipeline::{Pipeline, Stopped};
 use waljet_postgres::installation::backfill;
@@ -31,10 +32,11 @@ use crate::spans::Traces;
 use crate::{RelayOptions, boundary, coverage, durables, journal, observe, retention, timers};
 
 impl RelayService<'_> {
-    /// Checks both servers, and publishes events.
+    /// Checks both servers, and publishes events. With `only_checks`, it asks for a catch-up instead.
     pub(super) async fn publish(
         &self,
         gap: Gap,
+        only_checks: bool,
         traces: Option<&Traces>,
         shutdown: &mut Shutdown,
     ) -> Result<(), Failure> {
@@ -65,7 +67,9 @@ impl RelayService<'_> {
             if self.repair_target.is_none() {
                 self.process.standby.record_preflight(&preflight);
             }
-            let preflight_result = evaluate_preflight(preflight);
+            let preflight_result = evaluate_preflight(preflight, |warning| {
+                self.process.is_new_warning(warning) || !self.has_checked_tables
+            });
             // An unfinished backfill is reported instead of any other fault, because no other hint works until it is
             // finished. If this query fails, go on: the pipeline reports an unresponsive database.
             if let Ok(Ok(Some(fault))) =
@@ -79,6 +83,11 @@ impl RelayService<'_> {
             biased;
             () = shutdown.draining() => return Err(stopped_before_connecting()),
             preflight_result = with_heartbeat(&relay.views, checks) => preflight_result?,
+        }
+        if only_checks {
+            let fault =
+                Fault::acting(PUBLICATION_CHANGED, Action::Gap, "the slot may lack the first rows of a new table");
+            return Err(Failure { exit: Exit::Gap, faults: vec![fault.hint(CatchUp)] });
         }
         if gap == Gap::Accept
             && let Err(fault) = Box::pin(journal::note_accepted(config, observe::gap(config))).await
@@ -130,11 +139,12 @@ async fn record_first_consumers(config: &RelayOptions) {
 }
 
 /// Logs the checks of both servers. A fault that may be temporary is left to the pipeline, which retries. Any other
-/// fault stops the start.
-fn evaluate_preflight(preflight: Preflight) -> Result<(), Failure> {
+/// fault stops the start. `is_logged` selects the warnings, which must not be repeated for each new tenant.
+fn evaluate_preflight(preflight: Preflight, is_logged: impl Fn(&str) -> bool) -> Result<(), Failure> {
     for (end, check) in preflight.checks() {
         match &check.finding {
             Finding::Good(found) => tracing::debug!(end, check = check.name, found, "check passed"),
+            Finding::Warning { message, .. } if !is_logged(message) => {}
             Finding::Warning { message, .. } => {
                 warn!(
                     target: "waljet_checks",

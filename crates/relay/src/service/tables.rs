@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
-use tracing::info;
+use tracing::{debug, info};
 use waljet_fault::{Action, Fault};
 use waljet_job::{Exit, Failure, Reporter, Shutdown, Trigger};
 use waljet_pipeline::next_aligned_tick;
 use waljet_postgres::error::TABLE_MISSING;
-use waljet_postgres::{TableChanges, Unread};
+use waljet_postgres::{TableChanges, Unread, set_up_new_tables};
 
 use super::{RelayService, has_other_tables, stopped_before_connecting, with_heartbeat};
 use crate::assemble::{Gap, assemble};
@@ -49,7 +49,7 @@ impl RelayService<'_> {
         if !coverage::applies(self.config) {
             return self.run_main_loop(shutdown, traces, reporter).await;
         }
-        let mut tables = self.read_tables(shutdown).await?;
+        let (mut tables, mut admits_tables) = (self.read_tables(shutdown).await?, false);
         loop {
             let config = Box::new(coverage::narrowed(&tables.all, tables.changes.clone()));
             let service = Box::new(RelayService {
@@ -59,6 +59,7 @@ impl RelayService<'_> {
                 repair_target: None,
                 keeps_sequences: self.keeps_sequences,
                 has_checked_tables: self.has_started.load(Ordering::Relaxed),
+                admits_tables,
                 process: self.process.clone(),
                 handle: self.handle(),
             });
@@ -72,11 +73,14 @@ impl RelayService<'_> {
                 return ended;
             }
             self.has_started.store(service.has_started.load(Ordering::Relaxed), Ordering::Relaxed);
+            let was_standby = self.handle.views().snapshot().is_standby();
             // A table that was dropped may have caused the failure before anything else has noticed it.
             let before = std::mem::replace(&mut tables, self.read_tables(shutdown).await?);
             if before.is_same(&tables) && !stop.has_begun() && !ended.as_ref().is_err_and(has_other_tables) {
                 return ended;
             }
+            admits_tables =
+                !was_standby && tables.changes.pending.iter().any(|(new, _)| !before.changes.is_pending(new));
             info!(tables = tables.all.outbox.tables.len(), "the outbox tables have changed");
         }
     }
@@ -126,10 +130,15 @@ impl RelayService<'_> {
 
     /// Drains the main loop when the tables differ from `known`, and passes a shutdown on to it.
     async fn stop_at_change(&self, known: &Tables, trigger: &Trigger, shutdown: &mut Shutdown) -> Infallible {
+        let mut all = Box::new(known.all.clone());
+        // A login costs the server several times as much as a search.
+        if all.outbox.has_patterns() && !all.source.connect.has_common_connection() {
+            all.source.connect.use_common_connection();
+        }
         tokio::select! {
             () = shutdown.draining() => {}
-            () = self.until_changed(known) => {}
-            () = self.until_other_tables_match(&known.all.source), if known.all.outbox.has_patterns() => {}
+            () = self.until_changed(&all, &known.changes) => {}
+            () = self.until_other_tables_match(&all.source), if all.outbox.has_patterns() => {}
         }
         trigger.drain();
         shutdown.aborting().await;
@@ -139,7 +148,7 @@ impl RelayService<'_> {
 
     /// Waits until the tables differ from `known`. The source notices a dropped table by itself, so a relay that reads
     /// all its tables sends no query for this.
-    async fn until_changed(&self, Tables { all, changes: known }: &Tables) {
+    async fn until_changed(&self, all: &RelayOptions, known: &TableChanges) {
         let is_waiting = !known.pending.is_empty() || coverage::first_waiting(all, known).is_some();
         let has_dropped = known.unread.iter().any(|(_, unread)| *unread == Unread::Dropped);
         // The relay that was at work during the last comparison. Its checkpoint has listed the tables by then.
@@ -156,6 +165,13 @@ impl RelayService<'_> {
             let Ok(changes) = coverage::update(all).await else { continue };
             if changes != *known {
                 return;
+            }
+            // A table that the role may not set up waits for `waljet init`, and the status says so.
+            if all.sets_up_tables
+                && views.is_reading()
+                && let Err(fault) = set_up_new_tables(&all.source, known).await
+            {
+                debug!(error = fault.summary(), "could not set up the new tables");
             }
             (compared_with, compared_at) = (is_at_work.then_some(views), Instant::now());
         }

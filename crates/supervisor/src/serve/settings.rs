@@ -188,6 +188,7 @@ impl BaseSettings {
         let (mut config, inputs) = self.load_with(defaults)?;
         config.relay.max_store = config.relay.max_store.map(|bytes| bytes.min(max_store_bytes));
         config.relay.source.longest_sender_timeout = Some(SLOT_LEASE);
+        config.relay.sets_up_tables = true;
         config.relay.retention.rows_since = rows_since;
         for database in &mut config.dispatch.options.databases {
             database.fence = installed.fence.as_ref().map(Fence::for_another_address);

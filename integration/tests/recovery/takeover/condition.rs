@@ -184,8 +184,7 @@ async fn the_condition_applies_to_each_table_after_the_last_transaction_of_the_p
     let poller = connect(&rig.postgres.url()).await?;
     poller.batch_execute("BEGIN; UPDATE second SET published_at = now() WHERE payload::int >= 1000").await?;
     rig.start_relay_with(&BACKFILL)?;
-    let waits =
-        "SELECT count(*) > 0 FROM pg_stat_activity WHERE query LIKE 'SELECT DISTINCT virtualtransaction%second%'";
+    let waits = "SELECT count(*) > 0 FROM pg_stat_activity WHERE query LIKE 'SELECT virtualtransaction%'";
     until_true(&rig, waits).await?;
     poller.batch_execute("COMMIT").await?;
     ensure!(rig.relay()?.wait(LIMIT)?.success(), "{}", rig.log());

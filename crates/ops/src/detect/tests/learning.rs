@@ -125,6 +125,25 @@ fn the_time_zone_is_the_one_in_which_a_row_directly_precedes_its_message() {
 }
 
 #[test]
+fn a_second_numbered_table_gets_a_prefix_although_the_present_relay_sends_none() {
+    let other = "id int8 serial unique = 11 | 12 | 13; type text = a | a | a; payload jsonb = {\"m\":1} | {\"m\":2} | {\"m\":3}";
+    for (first, first_id, expected) in [("int8", "#", "public.bill:?"), ("text", "k#", "")] {
+        let ids = Vec::from_iter((1..=3).map(|number| first_id.replace('#', &number.to_string()))).join(" | ");
+        let columns = COLUMNS.replace("int8 unique = 1 | 2 | 3", &format!("{first} unique = {ids}"));
+        let (mut tables, streams) = ([table(&columns), table(other)], streams(&["s.>"]));
+        "bill".clone_into(&mut tables[1].name.name);
+        let forms = [format!(r#"s.x Nats-Msg-Id={first_id} {{"n":#}}"#), r#"s.y Nats-Msg-Id=1# {"m":#}"#.to_owned()];
+        let messages = forms.iter().flat_map(|form| (1..=3).map(|number| message(form, number))).collect();
+        let samples = [StreamSample { stream: &streams[0], messages, failure: None }];
+        let guess = ConfigPlan::guess(&tables, &streams);
+        let pairing = Candidates::new(&samples, &redaction()).pair(&guess, &tables);
+        let settings = learned_plan(&guess, &pairing, &samples, &redaction()).0.settings();
+        let prefix = settings.iter().filter(|setting| setting.key == "outbox.tables.0.id_prefix").cloned();
+        assert_has(&Vec::from_iter(prefix), &format!("id_prefix={expected}"));
+    }
+}
+
+#[test]
 fn columns_come_before_constants_but_not_those_of_the_poller() {
     for (columns, text, expected) in [
         ("", r#"s.@ {"n":#}"#, "route.subject=s.{event_type}? subjects=[s.>] stream=s.> body=-"),

@@ -25,7 +25,8 @@ pub(super) struct Record {
     pub(super) oid: u32,
     /// [`COVERED`], [`WAITING`], [`PATTERN`], [`FORMER`], or the name of a [`Pending`].
     pub(super) state: String,
-    /// Whether the checkpoint has yet to reach `not_before`.
+    /// Whether the checkpoint has yet to reach `not_before`: the end of the excluded rows of a new table, or a position
+    /// after the last rows of a dropped one.
     pub(super) is_early: bool,
     /// The last recorded search for a pattern, or the one before a waiting table was found.
     pub(super) search: Option<Moment>,
@@ -68,6 +69,9 @@ pub(super) struct Stored {
     pub(super) records: Vec<Record>,
     #[serde(skip)]
     pub(super) patterns: Vec<Record>,
+    /// The [`FORMER`] records of dropped tables that are [early](Record::is_early).
+    #[serde(skip)]
+    pub(super) dropped: Vec<Record>,
     /// The OID of `waljet.covered_table`.
     pub(super) own_oid: u32,
     /// Whether a relay has connected to its stream.
@@ -91,7 +95,7 @@ impl Stored {
                  'is_early', (not_before > confirmed_lsn) IS TRUE, 'search', CASE WHEN searched_at IS NOT NULL THEN \
                    json_build_object('at', searched_at, 'xid', searched_xid::text::numeric) END, \
                  'identity', CASE WHEN id_name IS NOT NULL THEN json_build_object('id_name', id_name, 'key_scope', key_scope) END) \
-               FROM waljet.{TABLE} WHERE slot = own.slot AND outbox <> 0), 'has_run', stream IS NOT NULL, \
+               FROM waljet.{TABLE} WHERE slot = own.slot AND (outbox <> 0 OR not_before > confirmed_lsn)), 'has_run', stream IS NOT NULL, \
              'own_oid', 'waljet.{TABLE}'::regclass::oid::bigint, \
              'has_mark', EXISTS (SELECT FROM pg_proc WHERE proname = {}::name \
                AND pronamespace = to_regnamespace('waljet'))) \
@@ -103,6 +107,7 @@ impl Stored {
         let Some(json) = as_owner(control, &sql).await? else { return Ok(None) };
         let mut stored: Self = serde_json::from_str(&json).map_err(error::protocol)?;
         stored.patterns = stored.records.extract_if(.., |record| record.state == PATTERN).collect();
+        stored.dropped = stored.records.extract_if(.., |record| record.oid == 0).collect();
         Ok(Some(stored))
     }
 

@@ -12,13 +12,13 @@ use crate::options::{SourceOptions, TableName};
 use crate::outbox::writer::SqlSnapshot;
 use crate::sql::{quote_ident, quote_literal};
 
-/// Fails if `table` has taken the place of another one in the configuration, and has rows that the checkpoint's snapshot
-/// would count as published. `xid` is its column with the transaction. A migration that replaces a table renames or
-/// drops the old one, and passes.
+/// Fails if `table` has taken the place of another one in the configuration, and has rows from before the checkpoint's
+/// snapshot. With `xid`, its column with the transaction, a catch-up would skip them all, and otherwise publish them all.
+/// A migration that replaces a table renames or drops the old one, and passes.
 pub fn reject_switch<'a>(
     source: &'a SourceOptions,
     table: &'a TableName,
-    xid: &'a str,
+    xid: Option<&'a str>,
 ) -> BoxFuture<'a, Result<(), Fault>> {
     Box::pin(async move {
         let control = source.connect.acquire().await?;
@@ -35,16 +35,18 @@ pub fn reject_switch<'a>(
         {
             let [oid, snapshot, system_id]: [String; 3] =
                 serde_json::from_str(&json).map_err(crate::error::protocol)?;
+            let since = SqlSnapshot::new(&snapshot).written_since();
+            let is_older = match xid {
+                Some(xid) => format!("pg_visible_in_snapshot({}, {})", quote_ident(xid), quote_literal(&snapshot)),
+                None => format!("NOT ({since})"),
+            };
             let sql = format!(
                 "SELECT (SELECT nspname FROM pg_namespace WHERE oid = relnamespace) || '.' || relname AS name \
-                 FROM pg_class WHERE oid = {} AND {SYSTEM_ID} = {}::numeric AND NOT ({}) \
-                   AND EXISTS (SELECT FROM {} WHERE pg_visible_in_snapshot({}, {}))",
+                 FROM pg_class WHERE oid = {} AND {SYSTEM_ID} = {}::numeric AND NOT ({since}) \
+                   AND EXISTS (SELECT FROM {} WHERE {is_older})",
                 quote_literal(&oid),
                 quote_literal(&system_id),
-                SqlSnapshot::new(&snapshot).written_since(),
-                table.quoted(),
-                quote_ident(xid),
-                quote_literal(&snapshot)
+                table.quoted()
             );
             earlier = control.rows(CONTEXT, &sql).await?.pop();
         }

@@ -35,6 +35,9 @@ pub(super) struct TableQuery {
     layout: TableLayout,
     /// The `FROM` clause, with the condition for the rows.
     from: String,
+    /// The same for a union: the table's own clause, and a `WHERE` clause that other tables may share. The server needs
+    /// far less memory if it sees that one only once.
+    in_union: (String, String),
     /// What follows `ORDER BY`.
     order: String,
     /// Returns `rows`, their number, and [`latest`](KeptRows::latest).
@@ -92,7 +95,9 @@ impl<'a> Selection<'a> {
                     let condition = not_stored(rows.stored.as_ref(), rows.filter.as_deref());
                     let from = format!("FROM {}{condition}", rows.table.quoted());
                     let layout = layout_of(&rows.table, columns, needed)?;
-                    queries.push(TableQuery::new(layout, from, order, "NULL"));
+                    let own = format!("FROM {}{}", rows.table.quoted(), not_stored(None, rows.filter.as_deref()));
+                    let in_union = (own, not_stored(rows.stored.as_ref(), None));
+                    queries.push(TableQuery { in_union, ..TableQuery::new(layout, from, order, "NULL") });
                 }
             }
             Self::Replay(rows) => {
@@ -153,17 +158,22 @@ impl<'a> Selection<'a> {
 
 impl TableQuery {
     fn new(layout: TableLayout, from: String, order: String, latest: &str) -> Self {
-        Self { layout, summary: format!("SELECT count(*) AS rows, {latest} AS latest {from}"), from, order }
+        let summary = format!("SELECT count(*) AS rows, {latest} AS latest {from}");
+        Self { layout, summary, in_union: (from.clone(), String::new()), from, order }
+    }
+
+    fn is_like(&self, other: &Self) -> bool {
+        (&self.layout.columns, &self.order, &self.in_union.1)
+            == (&other.layout.columns, &other.order, &other.in_union.1)
     }
 }
 
 /// Returns queries for the rows of all tables, one table after the other. Each row ends with the index of its table.
 fn cursor_queries(all: &[TableQuery]) -> Vec<String> {
     let numbered: Vec<(usize, &TableQuery)> = all.iter().enumerate().collect();
-    let alike =
-        numbered.chunk_by(|(_, one), (_, next)| one.layout.columns == next.layout.columns && one.order == next.order);
+    let alike = numbered.chunk_by(|(_, one), (_, next)| one.is_like(next));
     let query = |tables: &[(usize, &TableQuery)]| {
-        let (index, TableQuery { layout, from, order, .. }) = tables[0];
+        let (index, TableQuery { layout, from, in_union: (_, shared), order, .. }) = tables[0];
         let values: String = layout.columns.iter().map(|column| layout::select("", column) + ", ").collect();
         if tables.len() == 1 {
             return format!("SELECT {values}{index} {from} ORDER BY {order}");
@@ -172,9 +182,13 @@ fn cursor_queries(all: &[TableQuery]) -> Vec<String> {
         if order.ends_with(PHYSICAL_ORDER) {
             names.extend([PHYSICAL_ORDER, ", "]);
         }
-        let each = tables.iter().map(|(index, table)| format!("SELECT {names}{index} AS waljet_index {}", table.from));
+        if !shared.is_empty() {
+            names.push_str("xmin, ");
+        }
+        let each =
+            tables.iter().map(|(index, table)| format!("SELECT {names}{index} AS waljet_index {}", table.in_union.0));
         let union = Vec::from_iter(each).join(" UNION ALL ");
-        format!("SELECT {values}waljet_index FROM ({union}) tables ORDER BY waljet_index, {order}")
+        format!("SELECT {values}waljet_index FROM ({union}) tables{shared} ORDER BY waljet_index, {order}")
     };
     alike.flat_map(|tables| tables.chunks(TABLES_PER_CURSOR)).map(query).collect()
 }
