@@ -2,17 +2,18 @@
 //! database role. A consumer's position is the stream sequence up to which it has read.
 
 use serde::Serialize;
-use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow, NewPosition};
+use waljet_dispatch::store::{ConsumerRow, DeclarationRow, NewPosition};
 use waljet_event::Timestamp;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint};
+use waljet_fault::{Fault, hint, shell_operand};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{Reporter, halt};
 use waljet_stream::JournalEnd;
 
-use super::location::locate;
+use super::location::{Location, locate};
 use super::{Consumers, beyond_the_stream};
-use crate::error::CONSUMER;
+use crate::error::{CONSUMER, CONSUMER_IN_USE};
+use crate::problem::events;
 use crate::{Effect, Operation, OperationOutcome};
 
 /// A request to move a consumer to another stream.
@@ -62,8 +63,10 @@ impl Consumers {
     ) -> Operation<'a, Move> {
         Box::pin(async move {
             let MoveRequest { name, stream, since } = request;
-            let (tables, name, consumer) = self.locate_configurable(name).await?;
-            let name = &*name;
+            let at = locate(&self.databases, name).await?;
+            let DeclarationRow { name, is_in_copy, .. } = at.declared()?;
+            let (name, consumer) = (&*name, at.consumer.clone());
+            let tables = &at.tables;
             let gets_position = effect.is_confirmed() && consumer.as_ref().is_some_and(|row| row.stream != stream);
             // Keeps the outbox cleanup from deleting events while the new position is set.
             let lock = if gets_position { Some(tables.lock_cleanup(stream, reporter).await?) } else { None };
@@ -111,12 +114,16 @@ impl Consumers {
                     .hint("specify a past time; to skip all stored events: --since 0s")
                     .into());
             }
+            // The unread events of a copy belong to the original, whose own consumer processes them.
+            if !is_in_copy {
+                Box::pin(self.ensure_nothing_is_unread(&at, consumer)).await?;
+            }
             // The lock is held exactly if this is not a dry run, so the move happens here.
             if let Some(lock) = lock {
                 let (created, stored_at) = (new.bounds.created.unwrap_or(Timestamp(0)), new.stored_at(sequence).await?);
                 // The relay's journal (its index of published events) must have reached the new position first.
                 JournalEnd::wait_for(sequence, || tables.journal_end(stream)).await?;
-                lock.during(tables.move_to(consumer, NewPosition { stream, created, sequence, stored_at })).await?;
+                lock.during(at.tables.move_to(consumer, NewPosition { stream, created, sequence, stored_at })).await?;
             }
             let twice = "if the new stream has events that the consumer has processed in the old one, they take effect \
                 again; --since TIME begins after them. Its waiting events and dead letters stay";
@@ -128,7 +135,8 @@ impl Consumers {
     /// Lets only a role and its members declare a consumer and claim its events. `None` removes that limit.
     pub fn bind<'a>(&'a self, name: &'a str, role: Option<&'a str>) -> Operation<'a, Binding> {
         Box::pin(async move {
-            let (tables, name, _) = self.locate_configurable(name).await?;
+            let at = locate(&self.databases, name).await?;
+            let (tables, name) = (&at.tables, at.declared()?.name);
             if let Some(role) = role
                 && !tables.has_role(role).await?
             {
@@ -142,10 +150,26 @@ impl Consumers {
         })
     }
 
-    /// Finds a consumer of workers, and returns its tables, its current name, and its row if it has a position.
-    async fn locate_configurable(&self, name: &str) -> Result<(ConsumerTables, String, Option<ConsumerRow>), Fault> {
-        let at = locate(&self.databases, name).await?;
-        let DeclarationRow { name, .. } = at.declared()?;
-        Ok((at.tables, name, at.consumer))
+    /// Fails if the consumer's stream has events for it that it has not read, since a move would lose them.
+    async fn ensure_nothing_is_unread(&self, at: &Location, consumer: &ConsumerRow) -> Result<(), Fault> {
+        let ConsumerRow { name, stream, .. } = consumer;
+        let unread = match self.count_in_stream(at).await {
+            Err(fault) if fault.code == STREAM_MISSING => 0,
+            counted => counted?,
+        };
+        if unread == 0 {
+            return Ok(());
+        }
+        let what = format!(
+            "cannot move consumer {name:?}: it would lose {} that it has not read from stream {stream:?}",
+            events(unread)
+        );
+        let hint = hint!(
+            "stop publishing its types to that stream, and let its workers finish, which `{}` waits for; to give up \
+             its pending events instead: {}",
+            command("wait"),
+            command(format!("consumers skip --reason moved --yes {} '*'", shell_operand(name)))
+        );
+        Err(halt(CONSUMER_IN_USE, what).hint(hint))
     }
 }
