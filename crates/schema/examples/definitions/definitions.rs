@@ -83,6 +83,10 @@ impl Definitions {
                     define(&mut self.functions, &name, replacing(&piece));
                 }
                 Statement::FunctionComment { name } => self.function(name).description = Some(piece.clone()),
+                Statement::DropFunction { name } => {
+                    self.functions.retain(|function| function.name != name);
+                    self.privileges.retain(|privilege| !privilege.code.contains(name));
+                }
                 Statement::View { name } => define(&mut self.views, name, replacing(&piece)),
                 Statement::Trigger { name } => define(&mut self.triggers, name, without(" OR REPLACE", &piece)),
                 Statement::EnableTriggers => self.enabled_triggers.push(piece.clone()),

@@ -28,6 +28,9 @@ pub(crate) enum Statement<'a> {
     FunctionComment {
         name: &'a str,
     },
+    DropFunction {
+        name: &'a str,
+    },
     View {
         name: &'a str,
     },
@@ -68,6 +71,8 @@ impl<'a> Statement<'a> {
             Self::Function { name: name_with_types(function) }
         } else if let Some(comment) = after(&["COMMENT ON FUNCTION "]) {
             Self::FunctionComment { name: comment.split_once(" IS").unwrap().0 }
+        } else if let Some(name) = after(&["DROP FUNCTION IF EXISTS "]) {
+            Self::DropFunction { name }
         } else if let Some(name) = name_after(&["CREATE VIEW ", "CREATE OR REPLACE VIEW "]) {
             Self::View { name }
         } else if let Some(name) =
