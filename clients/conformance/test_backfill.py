@@ -101,6 +101,8 @@ def test_a_publisher_may_restart_before_its_worker(service: Service, programs: l
 def test_skipped_events_are_reported_with_a_command_that_repeats_nothing(consumer: Consumer) -> None:
     service, paid = consumer.service, f"{consumer.name}.paid"
     deploy(consumer)
+    # The events may have taken effect in this other consumer, so they get no automatic backfill.
+    service.sql("SELECT waljet.add_consumer(%s, ARRAY[%s], 'new')", [f"before-{consumer.name}", paid])
     consumer.publish(*events("paid", 5))
     pass_over(consumer)
     deploy(consumer, "paid", "unused")
@@ -214,6 +216,8 @@ def test_the_repair_in_the_status_of_serve_needs_only_the_database() -> None:
         earlier = shop.serve(())
         earlier.wait_until("to lead", earlier.leads)
         shop.sql("SELECT waljet.add_consumer('billing', '{order.created}')")
+        # Since this consumer has the type, too, an operator has to ask for the backfill.
+        shop.sql("SELECT waljet.add_consumer('shipping', '{order.changed}')")
         shop.place(25)
         earlier.stop()
         shop.lead()

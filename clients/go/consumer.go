@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"os"
 	"sync"
-	"sync/atomic"
 
 	"example.com/waljet/internal/adapter"
 	"example.com/waljet/internal/protocol"
@@ -25,9 +24,6 @@ type consumer[Tx any] struct {
 	log      *slog.Logger
 	health   *health
 
-	// These tell whether the first declaration has created the consumer.
-	trialSubject atomic.Pointer[string]
-	wasDeclared  atomic.Bool
 	// running has the attempt for the id of each task.
 	running sync.Map
 }

@@ -11,14 +11,16 @@ import (
 	"example.com/waljet/internal/adapter"
 )
 
+// The call of set_config evaluates to "first", and tells the function that the user has not chosen it.
 const addConsumer = `SELECT waljet.add_consumer(
-	$1::text, ARRAY(SELECT json_array_elements_text($2::text::json)), $3::text, $4::text::integer,
+	$1::text, ARRAY(SELECT json_array_elements_text($2::text::json)),
+	coalesce(nullif($3::text, ''), set_config('waljet.default_start', 'first', true)), $4::text::integer,
 	nullif($5::text, ''), ARRAY(SELECT json_array_elements_text($6::text::json)))`
 
 const mostTriesOnStandbys = 8
 
-// Declare returns when the worker's types are declared in the database. Without [FromFirstEvent], the events of a new
-// type count from that moment on. Add all handlers before the call.
+// Declare returns when the worker's types are declared in the database. The handlers get all events from that moment
+// on. Add all handlers before the call.
 // [Worker.Run] declares the types, too, but does not tell when.
 //
 // Declare needs neither NATS nor a dispatcher. It waits through an outage of the database until ctx ends, and then
@@ -73,27 +75,6 @@ func (c *consumer[Tx]) declareInTime(ctx context.Context, patience time.Duration
 	}
 }
 
-// declare makes the consumer and its types known in the database, and returns the subject for requests.
-func (c *consumer[Tx]) declare(ctx context.Context) (subject string, err error) {
-	// A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets another
-	// one after a rollback.
-	if c.start == "" && c.trialSubject.Load() == nil {
-		trial, err := c.addConsumer(ctx, func(tx adapter.Transaction[Tx]) error { tx.Rollback(nil); return nil })
-		if err != nil {
-			return "", err
-		}
-		c.trialSubject.Store(&trial)
-	}
-	if subject, err = c.addConsumer(ctx, adapter.Transaction[Tx].Commit); err != nil {
-		return "", err
-	}
-	if isFirst := !c.wasDeclared.Swap(true); isFirst && c.start == "" && subject != *c.trialSubject.Load() {
-		patterns, _ := c.declaredTypes()
-		c.warnAboutOldEvents(ctx, patterns)
-	}
-	return subject, nil
-}
-
 // declaredTypes returns all types, and those of them that also get their earlier events.
 func (c *consumer[Tx]) declaredTypes() (patterns, fromFirst []string) {
 	// A nil slice would become null in JSON, and not an empty array.
@@ -107,16 +88,17 @@ func (c *consumer[Tx]) declaredTypes() (patterns, fromFirst []string) {
 	return patterns, fromFirst
 }
 
-func (c *consumer[Tx]) addConsumer(ctx context.Context, end func(adapter.Transaction[Tx]) error) (subject string, err error) {
+// declare makes the consumer and its types known in the database, and returns the subject for requests.
+func (c *consumer[Tx]) declare(ctx context.Context) (subject string, err error) {
 	patterns, fromFirst := c.declaredTypes()
 	args := []any{
-		c.name, jsonArray(patterns), cmp.Or(c.start, "first"), strconv.Itoa(cmp.Or(c.attempts, defaultAttempts)),
+		c.name, jsonArray(patterns), c.start, strconv.Itoa(cmp.Or(c.attempts, defaultAttempts)),
 		c.stream, jsonArray(fromFirst),
 	}
 
 	// After a failover, all idle connections of the pool may lead to the former primary. Each try discards one.
 	for range mostTriesOnStandbys {
-		if subject, err = c.queryAlone(ctx, addConsumer, args, end); !mayBeStandby(adapter.SQLState(err)) {
+		if subject, err = c.queryAlone(ctx, addConsumer, args); !mayBeStandby(adapter.SQLState(err)) {
 			break
 		}
 	}
@@ -124,7 +106,7 @@ func (c *consumer[Tx]) addConsumer(ctx context.Context, end func(adapter.Transac
 }
 
 // queryAlone runs a query in a transaction of its own, and discards the connection if it fails.
-func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any, end func(adapter.Transaction[Tx]) error) (string, error) {
+func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any) (string, error) {
 	tx, err := c.database.Begin(ctx, adapter.Plan{Log: c.log})
 	if err != nil {
 		return "", err
@@ -134,7 +116,7 @@ func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any, e
 		tx.Discard()
 		return "", err
 	}
-	return text, end(tx)
+	return text, tx.Commit()
 }
 
 // explainDeclaration returns a [SetupError] or an [InvalidError] if waiting does not fix the error.

@@ -5,7 +5,6 @@ import (
 	"crypto/rand"
 	"database/sql"
 	"errors"
-	"log/slog"
 	"testing"
 
 	"github.com/jackc/pgx/v5/pgconn"
@@ -65,35 +64,4 @@ func TestDeclareWaitsThroughAnOutageButNotThroughAMistake(t *testing.T) {
 	wantEqual(t, errors.Is(<-impatient, context.Canceled), true)
 	s.database.refuse(nil)
 	wantEqual(t, <-patient, nil)
-}
-
-func TestANewConsumerSaysHowManyOldEventsItGets(t *testing.T) {
-	db := openSQL(t)
-	shop := uniqueName()
-	paid := waljet.Message{Type: shop + ".was_paid", AggregateID: "1"}
-	commitEvents(t, db, paid, paid, paid, waljet.Message{Type: shop + ".was-paid", AggregateID: "1"})
-	declare := func(name string, hasTx bool, options ...waljet.WorkerOption) *lines {
-		log := &lines{}
-		options = append(options, waljet.Logger(slog.New(slog.NewTextHandler(log, nil))))
-		worker := waljet.NewWorker(name, waljetsql.Database(db), options...)
-		if hasTx {
-			waljet.On(worker, shop+".was_*", func(context.Context, anyEvent, *sql.Tx) error { return nil })
-		} else {
-			waljet.OnWithoutTx(worker, shop+".was_*", func(context.Context, anyEvent, *waljet.Access[*sql.Tx]) error { return nil })
-		}
-		wantEqual(t, worker.Declare(t.Context()), nil)
-		return log
-	}
-	wantEqual(t, declare(shop, false).count("about 3 old events"), 1)
-	wantEqual(t, declare(uniqueName(), false, waljet.Stream("SHIPPING")).count("all old events that the stream has"), 1)
-	wantEqual(t, declare(uniqueName(), true).count("about 3 old events"), 1)
-	for why, log := range map[string]*lines{
-		"exists":          declare(shop, false),
-		"starts at new":   declare(uniqueName(), false, waljet.StartAtNew()),
-		"starts at first": declare(uniqueName(), false, waljet.StartAtFirst()),
-	} {
-		if log.count("old events") > 0 {
-			t.Errorf("a consumer that %s has warned", why)
-		}
-	}
 }

@@ -100,8 +100,8 @@ func StartAtNew() WorkerOption {
 }
 
 // StartAtFirst lets a consumer that does not exist yet begin with the stream's first event. That is also the default,
-// but without this option, a new consumer warns about the old events that it gets. For a type that is added to an
-// existing consumer, see [FromFirstEvent].
+// but without this option, the dispatcher pauses a consumer that joins older ones and would run old events. For a type
+// that is added to an existing consumer, see [FromFirstEvent].
 func StartAtFirst() WorkerOption {
 	return workerOption(func(s *workerSettings) error {
 		s.start = "first"

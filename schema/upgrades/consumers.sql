@@ -230,15 +230,12 @@ GRANT EXECUTE ON FUNCTION waljet.oldest_transaction() TO PUBLIC;
 ALTER TABLE waljet.consumer_type ADD COLUMN IF NOT EXISTS oldest_transaction text;
 ALTER TABLE waljet.consumer_type ALTER COLUMN oldest_transaction SET DEFAULT waljet.oldest_transaction();
 COMMENT ON COLUMN waljet.consumer_type.oldest_transaction IS 'What waljet.oldest_transaction returned when the type was declared.';
--- It has the privileges of its caller, so the grants on the tables decide who may use it.
-GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) TO PUBLIC;
 -- All objects of this part have one owner, also if a role with more privileges runs this.
 DO $$
 DECLARE
     heir constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_type'::regclass);
 BEGIN
     EXECUTE format('ALTER FUNCTION waljet.oldest_transaction() OWNER TO %s', heir);
-    EXECUTE format('ALTER FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) OWNER TO %s', heir);
 END
 $$;
 $sql$; END IF;
@@ -429,7 +426,9 @@ $sql$; END IF;
 
 IF installed < 18 THEN EXECUTE $sql$
 ALTER TABLE waljet.consumer_declaration ADD COLUMN IF NOT EXISTS pause_notes jsonb NOT NULL DEFAULT '{}';
+ALTER TABLE waljet.consumer_declaration ADD COLUMN IF NOT EXISTS start_check text;
 COMMENT ON COLUMN waljet.consumer_declaration.pause_notes IS 'For each of paused_types that was paused on the status page: by whom, when and why.';
+COMMENT ON COLUMN waljet.consumer_declaration.start_check IS 'For a new consumer without a start: due until a dispatcher has looked for old events, and paused if it has found some.';
 -- The roles that watch consumers may read some columns.
 DO $$
 DECLARE
@@ -441,8 +440,10 @@ BEGIN
         WHERE c.attrelid = 'waljet.consumer_declaration'::regclass AND c.attname = 'paused_types'
             AND a.privilege_type = 'SELECT'
     LOOP
-        EXECUTE format('GRANT SELECT (pause_notes) ON waljet.consumer_declaration TO %s', watcher);
+        EXECUTE format('GRANT SELECT (pause_notes, start_check) ON waljet.consumer_declaration TO %s', watcher);
     END LOOP;
 END
 $$;
+-- No program calls this form once the tables have the hashes of ids.
+DROP FUNCTION IF EXISTS waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint);
 $sql$; END IF;

@@ -10,7 +10,7 @@ from waljet.psycopg import Database
 
 
 def worker_of(consumer: str) -> waljet.Worker:
-    worker = waljet.Worker(consumer, Database(os.environ["DATABASE_URL"]))
+    worker = waljet.Worker(consumer, Database(os.environ["DATABASE_URL"]), start="first")
 
     @worker.on("order.changed")
     def note(event: waljet.Event, tx: psycopg.Connection) -> None:

@@ -1,7 +1,6 @@
-"""A program that also publishes can wait until its types are declared, and a new consumer names its old events."""
+"""A program that also publishes can wait until its types are declared."""
 
 import asyncio
-import os
 
 import psycopg
 import pytest
@@ -113,31 +112,3 @@ def test_it_waits_through_an_outage(nats_url: str, monkeypatch: pytest.MonkeyPat
         await run
 
     asyncio.run(play())
-
-
-def test_a_new_consumer_names_its_old_events(url: str, postgres, caplog) -> None:
-    def warning(name: str, pattern: str, login: str = url, transaction: bool = False, **options) -> str:
-        caplog.clear()
-        worker = waljet.Worker(name, waljet.psycopg.Database(login), **options)
-        worker.on(pattern, transaction=transaction)(handle)
-        worker.declare()
-        return caplog.text
-
-    with psycopg.connect(url) as tx:
-        for type in ["user.signed_up"] * 3 + ["user.signedXup", "order.created"]:
-            waljet.publish(tx, type, 1)
-    assert "get about 3 old events" in warning("mail", "*.signed_up")
-    assert warning("mail", "*.signed_up") == ""
-    assert warning("first", "user.*", start="first") == warning("new", "user.*", start="new") == ""
-    assert "get about 4 old events" in warning("billing", "user.*", transaction=True)
-    assert warning("refunds", "order.refunded") == ""
-    assert "get all old events that the stream has" in warning("tracking", "user.*", stream="SHIPPING")
-
-    role = f"mailer_{os.getpid()}"
-    sql(postgres.url(), f"CREATE ROLE {role} LOGIN")
-    sql(url, f"GRANT USAGE ON SCHEMA waljet TO {role}; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA waljet TO {role}")
-    assert "get all old events that the stream has" in warning("limited", "user.*", url.replace("shop@", f"{role}@"))
-
-    marks = """SELECT '[{"stream": "OUTBOX", "sequence": 105}]'::jsonb"""
-    sql(url, f"CREATE OR REPLACE FUNCTION waljet.stream_marks() RETURNS jsonb LANGUAGE sql AS $$ {marks} $$")
-    assert "get up to 100 old events" in warning("after a cleanup", "order.refunded")

@@ -163,7 +163,7 @@ export interface Declaration {
   types: string[];
   /** Those of the types that also get their earlier events. */
   firstTypes: string[];
-  start: "first" | "new";
+  start: "first" | "new" | undefined;
   attempts: number | undefined;
   stream: string | undefined;
 }
@@ -177,9 +177,13 @@ export function refusalOf({ revision = 1 }: Reply): Error | undefined {
   );
 }
 
+/** Evaluates to "first", and tells `waljet.add_consumer` that the user has not chosen it. */
+const DEFAULT_START = "set_config('waljet.default_start', 'first', true)";
+
 /** Returns the statement whose column `subject` says where to send requests. */
 export function declareStatement({ name, types, firstTypes, start, attempts, stream }: Declaration): string {
-  const values = [literal(name), `ARRAY[${types.map(literal)}]`, literal(start), attempts ?? DEFAULT_ATTEMPTS];
+  const values = [literal(name), `ARRAY[${types.map(literal)}]`, start ? literal(start) : DEFAULT_START];
+  values.push(String(attempts ?? DEFAULT_ATTEMPTS));
   values.push(stream ? literal(stream) : "NULL", `ARRAY[${firstTypes.map(literal)}]::text[]`);
   return `SELECT waljet.add_consumer(${values}) AS subject`;
 }

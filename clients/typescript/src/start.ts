@@ -6,7 +6,6 @@ import type { Database, GiveUpSignal, Work } from "./database.js";
 import { findCause, isConnectionLost, reason, SQLSTATE, sqlstate } from "./errors.js";
 import type { Log } from "./log.js";
 import { connectNats, isLoginRefused } from "./nats.js";
-import { warningAboutOldEvents } from "./old-events.js";
 import { type Declaration, declareStatement } from "./protocol.js";
 import { findSender, query } from "./sql.js";
 import { notOpened, OPEN_LIMIT, TimeLimit } from "./time-limit.js";
@@ -21,9 +20,6 @@ const READ_MARK = "SELECT coalesce(current_setting('waljet.mark', true), '') AS 
 const NOT_SHARED =
   "the statements of tx do not run in the transaction that has run plan.first, so an event could be lost or take " +
   "effect twice\nhint: the adapter has to open one transaction, and run plan.first and all of tx on its connection";
-
-/** Makes an adapter roll a trial back. */
-const END_OF_TRIAL = new Error("waljet has only tried the declaration");
 
 export interface Declared {
   subject: string;
@@ -44,23 +40,14 @@ export class Start<Tx> {
     this.#stop = stop;
   }
 
-  /**
-   * Returns nothing if the worker is stopped meanwhile.
-   *
-   * @param warnedTypes The types for which a new consumer warns of old events.
-   */
-  async reachDatabase(warnedTypes: readonly string[]): Promise<Declared | undefined> {
+  /** Returns nothing if the worker is stopped meanwhile. */
+  async reachDatabase(): Promise<Declared | undefined> {
     const retry = <T>(action: () => Promise<T>) => this.#retry("call waljet.add_consumer", action, setupHint);
     const sharing = await retry(() => this.#transact(SET_MARK, (tx, _, beforeCommit) => trySharing(tx, beforeCommit)));
     const refusal = sharing === "separate" ? NOT_SHARED : await retry(() => this.#checkClient());
     if (refusal) throw new Error(`${this.#declaration.name}: ${refusal}`);
-    const trialSubject = warnedTypes.length > 0 ? await retry(() => this.#tryDeclaration()) : undefined;
     const subject = await retry(() => this.declare());
     if (subject === undefined) return undefined;
-
-    // A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets
-    // another one after a rollback.
-    if (trialSubject !== undefined && trialSubject !== subject) await this.#warnOfOldEvents(warnedTypes);
     return { subject, usesGuard: sharing === "shared" };
   }
 
@@ -73,24 +60,6 @@ export class Start<Tx> {
   /** Declares the consumer, and returns its subject. */
   declare(patience?: number): Promise<string> {
     return this.#transact(declareStatement(this.#declaration), async (_, [row]) => String(row?.subject), patience);
-  }
-
-  /** Returns the subject of a declaration that is rolled back. */
-  async #tryDeclaration(): Promise<string> {
-    let subject: string | undefined;
-    await this.#transact(declareStatement(this.#declaration), (_, [row]) => {
-      subject = String(row?.subject);
-      return Promise.reject(END_OF_TRIAL);
-    }).catch((error) => {
-      if (subject === undefined) throw error;
-    });
-    return String(subject);
-  }
-
-  async #warnOfOldEvents(warnedTypes: readonly string[]): Promise<void> {
-    const ask = (statement: string) => this.#transact(statement, async (_, [row]) => row);
-    const warning = await warningAboutOldEvents(ask, warnedTypes, this.#declaration.stream);
-    if (warning) this.#log.warn(warning);
   }
 
   #checkClient(): Promise<string | undefined> {

@@ -39,8 +39,8 @@ export interface WorkerOptions extends AfterFailure {
   /** For how many milliseconds the event loop may be blocked before the worker loses its events. Default: 6,000. */
   maxSilence?: number | undefined;
   /**
-   * Whether a new consumer begins with the stream's first event, or with new ones. Default: `"first"`, with a warning
-   * if the consumer is about to get old events.
+   * Whether a new consumer begins with the stream's first event, or with new ones. Default: `"first"`, but the
+   * dispatcher pauses a consumer that joins older ones and would run old events.
    */
   start?: "first" | "new" | undefined;
   /** Also records each event's id, so that an event which the stream has twice takes effect once. Default: false. */
@@ -217,7 +217,7 @@ export class Worker<Tx> {
     const stop = new AbortController();
     this.#declaring.add(stop);
     try {
-      return await this.#newStart(stop.signal).reachDatabase(this.#warnedTypes());
+      return await this.#newStart(stop.signal).reachDatabase();
     } finally {
       this.#declaring.delete(stop);
       if (!this.#run) await this.database.closeIdle?.().catch(() => {});
@@ -225,15 +225,10 @@ export class Worker<Tx> {
   }
 
   #newStart(stop: AbortSignal): Start<Tx> {
-    const { start = "first", attempts, stream } = this.#options;
+    const { start, attempts, stream } = this.#options;
     const firstTypes = this.handlers.list().flatMap(({ startsAtFirst, types }) => (startsAtFirst ? types : []));
     const declaration = { name: this.#name, types: this.handlers.types(), firstTypes, start, attempts, stream };
     return new Start(this.database, declaration, this.#log, stop);
-  }
-
-  /** A new consumer warns of old events, unless the user has chosen where it begins. */
-  #warnedTypes(): string[] {
-    return this.#options.start ? [] : this.handlers.types();
   }
 
   async #work(stop: AbortSignal): Promise<void> {
@@ -245,7 +240,7 @@ export class Worker<Tx> {
     const context = new AsyncResource("waljet.worker");
 
     const start = this.#newStart(stop);
-    this.#declared = start.reachDatabase(this.#warnedTypes());
+    this.#declared = start.reachDatabase();
     const declared = await this.#declared;
     if (declared && !declared.usesGuard) {
       log.warn("cannot keep a handler from committing tx: the adapter should pass beforeCommit to work()");

@@ -35,6 +35,7 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
         subjects: or_default(values.list("dispatch.subjects"), relay.stream.subject_space.filters()),
         max_moved_events: values.size("dispatch.max_moved_events"),
         queued_bytes: None,
+        checks_start: true,
         drain_timeout: relay.drain_timeout,
     };
     Dispatch { options, names_databases, listen: values.listen("dispatch.listen") }

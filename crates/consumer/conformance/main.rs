@@ -128,6 +128,8 @@ impl WorkerSettings {
         }
         if self.start.as_deref() == Some("new") {
             worker = worker.only_new();
+        } else if self.start.as_deref() == Some("first") {
+            worker = worker.with_old_events();
         }
         if self.inbox {
             worker = worker.inbox();

@@ -4,7 +4,7 @@
 //! *backfill* delivers the earlier events that the stream still has.
 //!
 //! This file counts them for `waljet consumers backfill`, and builds that command for hints. `scan` reads the stream,
-//! `search` selects the events to deliver, and `skipped` detects when a backfill may be needed.
+//! `search` selects the events to deliver, and `skipped` decides whether a new type needs a backfill.
 
 mod scan;
 mod search;
@@ -20,9 +20,9 @@ use waljet_job::Progress;
 use waljet_stream::reader::Stream;
 
 pub(crate) use self::scan::Scan;
+pub(crate) use self::search::{BackfillBatch, BackfillSearch, EarlierEvent};
 #[cfg(test)]
-pub(crate) use self::search::EarlierEvent;
-pub(crate) use self::search::{BackfillBatch, BackfillSearch};
+pub(crate) use self::skipped::SkippedCheck;
 pub(crate) use self::skipped::find_skipped;
 
 /// The number of events that a backfill would deliver.

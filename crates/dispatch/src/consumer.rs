@@ -178,7 +178,8 @@ impl SupervisedConsumer {
     /// Returns whether a listener is needed to notice workers in time. An owner receives their requests itself, and a
     /// standby reads their number from the database.
     pub(crate) fn needs_listener(&self) -> bool {
-        let is_served = self.engine.as_ref().is_some_and(|engine| !matches!(*engine.role.borrow(), Role::Starting));
+        let is_served =
+            self.engine.as_ref().is_some_and(|engine| !matches!(*engine.role.borrow(), Role::Starting | Role::Paused));
         !is_served && self.workers_seen_at.is_none_or(|at| at.elapsed() > WORKER_PRESENCE_TTL / 2)
     }
 
@@ -203,6 +204,10 @@ impl SupervisedConsumer {
             match engine.role.borrow_and_update().clone() {
                 _ if is_stale => stall = Some("NATS or the database does not respond".to_owned()),
                 Role::Starting => {}
+                Role::Paused => {
+                    state = ConsumerState::Paused;
+                    self.problem = None;
+                }
                 Role::StandBy => {
                     state = ConsumerState::Standby;
                     self.problem = None;

@@ -95,7 +95,7 @@ fn consumers_query() -> String {
             SELECT json_build_object(
                 'name', name, 'identity', identity, 'subject', waljet.work_subject(identity),
                 'accepted_gaps', accepted_gaps, 'replays', replays, 'revision', concat(d.xmin, ' ', c.epoch),
-                'stream_marks', coalesce(stream_marks, '[]'),
+                'start_check', start_check, 'stream_marks', coalesce(stream_marks, '[]'),
                 'declared_at', (extract(epoch FROM
                     coalesce(first_declared_at, declared_at) - '2000-01-01 00:00+00'
                 ) * 1e6)::bigint,

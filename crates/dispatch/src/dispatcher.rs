@@ -13,6 +13,7 @@
 #[cfg(test)]
 mod cost;
 mod earlier_events;
+mod first_start;
 mod former_owner;
 mod hints;
 mod known_handlers;
@@ -48,7 +49,8 @@ use waljet_fault::Fault;
 use waljet_postgres::{ConnectOptions, JournalTable};
 use waljet_stream::Broker;
 
-pub use self::hints::UNSURE_TYPE_GAP;
+use self::first_start::{FirstStart, StartCheck};
+pub use self::hints::{PAUSED_WITHOUT_START, UNSURE_TYPE_GAP, start_hint};
 use self::remote::RemoteWorkers;
 use self::rules::{Dispatch, InitialState, Stop};
 
@@ -77,6 +79,8 @@ pub(crate) struct DeclaredConsumer {
     pub(crate) accepted_gaps: Vec<String>,
     /// The runs of `waljet replay` whose copies the consumer gets.
     pub(crate) replays: Vec<String>,
+    /// Set if its workers have chosen no start, and that may matter.
+    start_check: Option<StartCheck>,
     /// Changes with each pause, resumption and rewind.
     revision: String,
     /// Whether no dispatcher has read a stream for it yet.
@@ -85,6 +89,11 @@ pub(crate) struct DeclaredConsumer {
 }
 
 impl DeclaredConsumer {
+    /// Returns whether it must not get a position yet, because it may run old events that nobody has asked for.
+    fn awaits_start(&self) -> bool {
+        self.is_new && self.start_check.is_some()
+    }
+
     /// Returns where a new consumer starts: shortly before the earliest start time of its types.
     fn start(&self) -> StartPosition {
         // `None` stands for all events and is the minimum, so one such type starts the consumer at the first message.
@@ -154,6 +163,8 @@ pub(crate) enum Role {
     /// This process is still querying the database or the stream.
     #[default]
     Starting,
+    /// The consumer is new, and waits for its workers to choose a start. It has no owner.
+    Paused,
     /// Another process is the owner.
     StandBy,
     /// This process is the owner, but cannot read the stream or reach the workers, for the given reason.
@@ -185,6 +196,8 @@ pub(crate) struct Dispatcher {
     pub(crate) max_moved_events: usize,
     /// How many bytes of events are kept in memory. `None` for the default.
     pub(crate) queued_bytes: Option<usize>,
+    /// Whether a new consumer without a start is paused if it would run old events.
+    pub(crate) checks_start: bool,
     /// Requests a graceful stop: open tasks finish, and then the consumer is released.
     pub(crate) stop: watch::Receiver<bool>,
     /// The reason for stopping. Dropped when the consumer is released, which is the signal that a handover waits for.
@@ -200,8 +213,20 @@ impl Dispatcher {
     ///
     /// The consumer cannot continue. A gap is recorded in the database, so that an operator can accept it.
     pub(crate) fn run(self, database: impl Pool) -> BoxFuture<'static, Result<(), Fault>> {
-        let db_writer = DbWriter::new(database, &self.consumer.borrow().name);
-        Box::pin(self.serve(db_writer))
+        Box::pin(async move {
+            if self.checks_start && self.consumer.borrow().awaits_start() {
+                let Self { broker, client, role, .. } = &self;
+                let first_start =
+                    FirstStart { consumer: self.consumer.clone(), database: &database, broker, client, role };
+                let mut stop = self.stop.clone();
+                tokio::select! {
+                    waited = Box::pin(first_start.wait()) => waited?,
+                    () = stopped(&mut stop) => return Ok(()),
+                }
+            }
+            let db_writer = DbWriter::new(database, &self.consumer.borrow().name);
+            Box::pin(self.serve(db_writer)).await
+        })
     }
 
     async fn serve(self, db_writer: DbWriter) -> Result<(), Fault> {
@@ -216,6 +241,7 @@ impl Dispatcher {
             journal,
             max_moved_events,
             queued_bytes,
+            checks_start: _,
             mut stop,
             stop_reason,
             role,

@@ -50,9 +50,9 @@ use waljet_job::{Job, Shutdown};
 use waljet_postgres::ConnectOptions;
 use waljet_stream::Archive;
 
-pub use self::dispatcher::UNSURE_TYPE_GAP;
 #[cfg(feature = "fuzzing")]
 pub use self::dispatcher::properties::check as check_requests;
+pub use self::dispatcher::{PAUSED_WITHOUT_START, UNSURE_TYPE_GAP, start_hint};
 use self::nats::NatsConnection;
 pub use self::status::{ConsumerState, ConsumerStatus, DispatchStatusTracker, DispatcherStatus, Problem};
 pub use self::streams::{not_served, not_served_hint, original_stream_hint};
@@ -80,6 +80,8 @@ pub struct DispatcherOptions {
     pub max_moved_events: usize,
     /// How many bytes of events each consumer keeps in memory. `None` for the default.
     pub queued_bytes: Option<usize>,
+    /// Whether a new consumer without a start is paused if it would run old events. `waljet dev` runs them.
+    pub checks_start: bool,
     /// How long open tasks may take after the request to stop.
     pub drain_timeout: Duration,
 }

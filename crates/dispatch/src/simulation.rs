@@ -126,6 +126,11 @@ fn each_event_has_its_effect_once_whether_its_publisher_or_its_handler_is_deploy
     assert!(!ran_all_seeds || !total.contains(&0));
 }
 
+#[test]
+fn a_new_type_gets_its_earlier_events_before_its_newer_ones_without_a_request() {
+    run(SEEDS_WITH_RELEASES, |seed| SimWorld::new(seed).with_workers().with_automatic_backfill(), |_| {});
+}
+
 /// With this seed, an event arrives between the declarations of `order.paid` and `order.*`, and both lose their
 /// handlers.
 #[test]

@@ -87,6 +87,8 @@ pub enum ConsumerState {
     Starting,
     /// The consumer has no workers, so the process only waits for their first request.
     Idle,
+    /// The consumer is new and would run old events, so it waits for its workers to choose a start.
+    Paused,
     /// Another process is the owner.
     Standby,
     /// The process is the owner, and delivers the events to workers.

@@ -243,6 +243,7 @@ impl<'a> Supervisor<'a> {
         let journal = self.options.journal.clone();
         let max_moved_events = self.options.max_moved_events;
         let queued_bytes = self.options.queued_bytes;
+        let checks_start = self.options.checks_start;
         let consumer = consumer.declared.subscribe();
         let owners = self.owners.clone();
         let changes = self.changes.subscribe();
@@ -261,6 +262,7 @@ impl<'a> Supervisor<'a> {
                 journal,
                 max_moved_events,
                 queued_bytes,
+                checks_start,
                 stop,
                 stop_reason,
                 role,

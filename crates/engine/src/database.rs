@@ -25,7 +25,7 @@ mod waiting;
 pub(crate) mod watchdog;
 mod workers;
 
-pub use self::backfills::CoverageChange;
+pub use self::backfills::{CheckedType, CoverageChange};
 pub(crate) use self::clean_up::block_cleanup;
 pub use self::disposition::EventDisposition;
 pub(crate) use self::due::{DueCursor, DuePage, InventoryPage};
@@ -40,7 +40,7 @@ pub(crate) use self::ownership::{STANDBY_POLL_INTERVAL, add_consumer, find_consu
 pub use self::report::{Failures, HandlerReport, HandlerResults, OwnerReport, WaitReason};
 pub use self::shelf::{BackfilledRows, SHELVED};
 pub use self::skip::Skip;
-pub use self::subscription::{SkippedEvents, Subscription, TypeState};
+pub use self::subscription::{RECENT_MICROS, SkippedEvents, Subscription, TypeState};
 pub use self::tickets::{FormerSeries, Issuer};
 pub use self::type_range::{Backfill, TypeRange};
 pub use self::workers::{Declaration, OperatorPauses, OwnerStatus};

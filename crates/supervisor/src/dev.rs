@@ -99,6 +99,7 @@ impl Dev {
         config.relay.sets_up_tables = true;
         settings::check(&config)?;
         config.admin_is_open = settings::opens_admin(&config);
+        config.dispatch.options.checks_start = false;
         let (database, nats_url) = (&config.servers.database, settings.nats_url.clone());
         let directory =
             Directory::acquire(Settings { database: Some(database.clone()), ..settings }, database, &others)?;

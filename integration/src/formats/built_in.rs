@@ -31,7 +31,7 @@ impl Shop {
         self.serve_without_nats_url(rig).await?;
         self.pass_over_events(rig).await?;
         self.replace_worker(rig, &LATE_TYPES).await?;
-        self.until("(SELECT count(*) FROM waljet.consumer_type WHERE skipped IS NOT NULL) = 2").await?;
+        self.until_events_are_skipped().await?;
 
         let _locker = self.begin_backfill_and_hold_it(rig).await?;
         self.until(&format!("(SELECT count(*) FROM effect) > {GIVEN}")).await?;
@@ -42,6 +42,12 @@ impl Shop {
         self.until("(SELECT count(DISTINCT has_failed) FROM waljet.target_attempt) = 2").await?;
         self.stop().await?;
         self.allow_last_batch().await
+    }
+
+    /// Waits until the dispatcher reports the skipped events of both late types, and removes the other consumer.
+    pub(super) async fn until_events_are_skipped(&self) -> Result<()> {
+        self.until("(SELECT count(*) FROM waljet.consumer_type WHERE skipped IS NOT NULL) = 2").await?;
+        Ok(self.client.batch_execute("DELETE FROM waljet.consumer_declaration WHERE name = 'other'").await?)
     }
 
     /// Lets the backfill of `order.paid` store only its first batch. Returns the session that holds it back.
@@ -94,7 +100,9 @@ impl Shop {
         self.until("EXISTS (SELECT FROM waljet.consumer_position)").await?;
         self.client.batch_execute(&sql).await?;
         self.commit("good").await?;
-        self.until("(SELECT done_to FROM waljet.consumer_position) = (SELECT count(*) FROM outbox)").await
+        self.until("(SELECT done_to FROM waljet.consumer_position) = (SELECT count(*) FROM outbox)").await?;
+        // The late types get no automatic backfill while another consumer declares them.
+        Ok(self.client.batch_execute("SELECT waljet.add_consumer('other', '{order.paid,order.sent}', 'new')").await?)
     }
 
     async fn replace_worker(&mut self, rig: &Rig, further_types: &[&str]) -> Result<()> {

@@ -28,7 +28,7 @@ impl Shop {
         self.serve_without_nats_url(rig).await?;
         self.pass_over_events(rig).await?;
         let handler = self.deploy_all_jobs(rig).await?;
-        self.until("(SELECT count(*) FROM waljet.consumer_type WHERE skipped IS NOT NULL) = 2").await?;
+        self.until_events_are_skipped().await?;
         let sql = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
             SELECT 'order', 'bad', 'changed', jsonb_build_object('version', n) FROM generate_series(0, 1) n";
         self.client.batch_execute(sql).await?;

@@ -58,7 +58,8 @@ impl Shop {
 /// The worker runs until the result is dropped.
 async fn start_worker(rig: &Rig) -> Result<JoinSet<Result<(), waljet_consumer::Error>>> {
     let consumer = waljet_consumer::connect(rig.nats.url(), Database::new(&rig.postgres.url(), NoTls)?).await?;
-    let consumer = consumer.named("mail").worker_for("order.changed").rate("1/d").burst(QUOTA).per_tenant();
+    let consumer =
+        consumer.named("mail").with_old_events().worker_for("order.changed").rate("1/d").burst(QUOTA).per_tenant();
     let mut worker = JoinSet::new();
     worker.spawn(consumer.run(async move |tx, event| {
         tx.execute("INSERT INTO mail VALUES ($1)", &[&event.id()]).await?;

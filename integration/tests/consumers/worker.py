@@ -20,4 +20,9 @@ def bill(event: waljet.Event, tx: psycopg.Connection) -> None:
         tx.execute(INSERT, [event.id, event.aggregate_id])
 
 
+# A developer's database has an older consumer of these events, which must not pause this one.
+with psycopg.connect(os.environ["DATABASE_URL"]) as setup:
+    setup.execute("SELECT waljet.add_consumer('older', '{order.*}', 'new')")
+    setup.execute("UPDATE waljet.consumer_declaration SET first_declared_at = now() - interval '1 h' WHERE name = 'older'")
+
 worker.run()

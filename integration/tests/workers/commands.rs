@@ -25,6 +25,8 @@ async fn types_count_from_their_declaration_and_wait_for_a_worker_until_they_are
     let mut old = Puppet::new(&shop, "billing", json!({ "types": ["order.created"] })).await?;
     shop.publish("paid", ONE, 1).await?;
     sql_on(&shop.rig, "SELECT waljet.add_consumer('billing', '{order.paid,order.lost}')").await?;
+    // As for a type whose earlier events an operator has declined, there is no automatic backfill.
+    sql_on(&shop.rig, "UPDATE waljet.consumer_type SET unsure_until = '-infinity'").await?;
     for event_type in ["paid", "created", "lost", "created"] {
         shop.publish(event_type, ONE, 1).await?;
     }

@@ -65,8 +65,9 @@ impl Puppet {
     ) -> Result<Self> {
         let database = connect(&url(&shop.rig, "billing")).await?;
         let types: Vec<String> = serde_json::from_value(handler["types"].clone())?;
-        let stream = stream.map(|stream| format!(", 'first', 15, '{stream}'")).unwrap_or_default();
-        let declaration = format!("SELECT waljet.add_consumer('{consumer}', '{{{}}}'{stream})", types.join(","));
+        let stream = stream.map(|stream| format!(", 15, '{stream}'")).unwrap_or_default();
+        let declaration =
+            format!("SELECT waljet.add_consumer('{consumer}', '{{{}}}', 'first'{stream})", types.join(","));
         let subject = database.query_one(&declaration, &[]).await?.get(0);
         let inbox = nats.new_inbox();
         let (replies, queue, working) = (nats.subscribe(inbox.clone()).await?, VecDeque::new(), Vec::new());

@@ -10,7 +10,9 @@ use super::shop::Shop;
 
 const ONE: &str = "generate_series(1, 1)";
 const DROP: &str = "consumers drop-type billing order.paid --yes";
-const DECLARE: &str = "SELECT waljet.add_consumer('billing', '{order.paid}')";
+/// Declares a type that gets no automatic backfill, as after an operator has said that it is new.
+const DECLARE: &str = "SELECT waljet.add_consumer('billing', '{order.paid}');
+    UPDATE waljet.consumer_type SET unsure_until = '-infinity' WHERE pattern = 'order.paid'";
 const DECLARE_FIRST: &str = "SELECT waljet.add_consumer('billing', '{order.paid}', 'first', 5, NULL, '{order.paid}')";
 const NO_BACKFILL: &str = "NOT EXISTS (SELECT FROM waljet.consumer_type WHERE backfill IS NOT NULL)";
 const NO_WORKER: &str = "(SELECT workers = 0 FROM waljet.consumer_dispatch)";

@@ -12,11 +12,13 @@ use super::shop::Shop;
 /// As in a restored dump, the table is another one than that which the dispatcher has known.
 const AS_A_DUMP: &str = "UPDATE waljet.consumer_dispatch SET database_history = 'of the original'";
 
-/// Opens a shop whose consumer `billing` has passed over event 1, of a type that it has not declared yet.
+/// Opens a shop whose consumer `billing` has passed over event 1, of a type that it has not declared yet. The event is
+/// older than the record of dropped types, so it gets no automatic backfill.
 async fn before_the_backup(rig: Rig) -> Result<Shop> {
     let shop = Shop::open(rig).await?;
     let mut billing = worker(&shop, "billing", "created").await?;
     publish(&shop, "paid", 1).await?;
+    sql_on(&shop.rig, "UPDATE waljet.consumer_declaration SET recorded_since = now()").await?;
     billing.asking(shop.until("(SELECT done_to = 1 FROM waljet.consumer_position)")).await?;
     billing.stop().await?;
     Ok(shop)

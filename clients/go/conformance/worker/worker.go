@@ -104,6 +104,7 @@ func (o workerOptions) list() []waljet.WorkerOption {
 		{o.Concurrency != 0, waljet.Concurrency(o.Concurrency)},
 		{o.Attempts != 0, waljet.Attempts(o.Attempts)},
 		{o.Start == "new", waljet.StartAtNew()},
+		{o.Start == "first", waljet.StartAtFirst()},
 		{o.Stream != "", waljet.Stream(o.Stream)},
 		{o.Backoff != 0, waljet.Backoff(o.Backoff.duration())},
 		{o.OnDead != "", waljet.OnDead(o.OnDead)},

@@ -5,7 +5,6 @@ import contextvars
 import logging
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 
 from . import _watch
@@ -14,13 +13,15 @@ from ._adapter import literal
 from ._errors import WorkerError, describe, sqlstate
 from ._handler import Handler
 from ._log import log
-from ._old_events import warning_about_old_events
 from ._settings import Settings
 from ._task import DATABASE_PATIENCE
 from ._threads import Threads
 
 # Seconds between two calls.
 DECLARE_EVERY = 2.0
+
+# Evaluates to "first", and tells waljet.add_consumer that the user has not chosen it.
+DEFAULT_START = "set_config('waljet.default_start', 'first', true)"
 
 INSTALL = "run the service's migrations, or: waljet init --consumer"
 LOGIN = "correct the role and the password of the worker's database URL, or the server's pg_hba.conf"
@@ -57,25 +58,19 @@ NOT_SHARED = (
 )
 
 
-class _RolledBack(Exception):
-    """Makes an adapter roll a transaction back."""
-
-
 class Declaration:
     def __init__(self, access: Access, settings: Settings, handlers: Sequence[Handler]) -> None:
         types = ", ".join(literal(handler.pattern) for handler in handlers)
         attempts = str(settings.retries.declared_attempts)
-        values = [literal(settings.name), f"ARRAY[{types}]", literal(settings.start or "first"), attempts]
+        start = DEFAULT_START if settings.start is None else literal(settings.start)
+        values = [literal(settings.name), f"ARRAY[{types}]", start, attempts]
         first_types = ", ".join(literal(handler.pattern) for handler in handlers if handler.start == "first")
         values += [
             "NULL" if settings.stream is None else literal(settings.stream),
             f"CAST(ARRAY[{first_types}] AS text[])",
         ]
         self._sql = f"SELECT waljet.add_consumer({', '.join(values)})"
-        self._access, self._name, self._stream = access, settings.name, settings.stream
-        # A new consumer warns of old events, unless the user has chosen where it begins.
-        self._warned_types = [handler.pattern for handler in handlers if settings.start is None]
-        self._trial_subject: str | None = None
+        self._access, self._name = access, settings.name
 
     def explain(self, error: Exception, *, is_first: bool) -> str:
         """Returns a line for the log. Before the first success, a mistake of the setup raises `WorkerError`."""
@@ -109,24 +104,8 @@ class Declaration:
 
     async def send(self, threads: Threads, patience: float = DATABASE_PATIENCE) -> str:
         """Returns the subject for the worker's requests."""
-        # A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets
-        # another one after a rollback.
-        if self._warned_types and self._trial_subject is None:
-            self._trial_subject = str(await self._ask(threads, self._sql, commit=False))
-        subject = str(await self._ask(threads, self._sql, patience=patience))
-        warned_types, self._warned_types = self._warned_types, []
-        if warned_types and subject != self._trial_subject:
-            warning = await warning_about_old_events(partial(self._ask, threads), warned_types, self._stream)
-            if warning:
-                log(logging.WARNING, self._name, warning)
-        return subject
-
-    async def _ask(
-        self, threads: Threads, sql: str, *, commit: bool = True, patience: float = DATABASE_PATIENCE
-    ) -> object:
-        """Runs a statement in a transaction of its own, with a time limit, and returns its value."""
         watch = _watch.Watch()
-        steps = partial(self._transact, watch, sql, commit)
+        steps = partial(self._transact, watch)
         if self._access.asynchronous:
             outcome: asyncio.Future[object] = asyncio.create_task(steps())
         else:
@@ -143,28 +122,25 @@ class Declaration:
             outcome.cancel()
         if isinstance(result, Exception):
             raise result
-        return result
+        return str(result)
 
-    async def _transact(self, watch: _watch.Watch, sql: str, commit: bool) -> object:
+    async def _transact(self, watch: _watch.Watch) -> object:
         """Returns an error instead of raising it."""
         _watch.begin(watch)
         refusal: Exception | None = None
         result: object = None
         try:
-            with suppress(_RolledBack):
-                async with self._access.transaction() as tx:
-                    await self._access.execute(tx, SET_MARK)
-                    if not await self._access.execute(tx, READ_MARK):
-                        raise WorkerError(f"{self._name}: {NOT_SHARED}")
-                    try:
-                        result = await self._access.execute(tx, sql)
-                    except Exception as error:
-                        # The connection may lead to a former primary, so the next try needs another one.
-                        refusal = error
-                        watch.interrupt()
-                        raise
-                    if not commit:
-                        raise _RolledBack
+            async with self._access.transaction() as tx:
+                await self._access.execute(tx, SET_MARK)
+                if not await self._access.execute(tx, READ_MARK):
+                    raise WorkerError(f"{self._name}: {NOT_SHARED}")
+                try:
+                    result = await self._access.execute(tx, self._sql)
+                except Exception as error:
+                    # The connection may lead to a former primary, so the next try needs another one.
+                    refusal = error
+                    watch.interrupt()
+                    raise
         except Exception as error:
             return refusal or error
         return result

@@ -46,7 +46,7 @@ class Worker:
         fair: Tenants take turns, so that the backlog of one does not delay the events of another.
         timeout: Seconds after which a handler has failed. The default is 30, and 300 with `transaction=False`.
         start: Whether a consumer that does not exist yet begins with the stream's first event, or with new ones. The
-            default is "first", with a warning if the consumer is about to get old events.
+            default is "first", but the dispatcher pauses a consumer that joins older ones and would run old events.
         inbox: Also remembers each event's id, so that an event which the stream gets again has no second effect.
         max_silence: Seconds after which the dispatcher takes a silent worker for dead, from 6 to 3,600. Raise it if a
             handler keeps the GIL or blocks the event loop for longer.

@@ -676,7 +676,9 @@ CREATE TABLE waljet.consumer_declaration (
     former_types      jsonb            NOT NULL DEFAULT '[]',
     recorded_since    timestamptz      DEFAULT now(),
 
-    pause_notes       jsonb            NOT NULL DEFAULT '{}'
+    pause_notes       jsonb            NOT NULL DEFAULT '{}',
+
+    start_check       text
 );
 COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
 COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
@@ -688,6 +690,7 @@ COMMENT ON COLUMN waljet.consumer_declaration.bound_role IS 'Only this role and 
 COMMENT ON COLUMN waljet.consumer_declaration.former_types IS 'The types that were dropped, each with the events that it has covered.';
 COMMENT ON COLUMN waljet.consumer_declaration.recorded_since IS 'Types that were dropped before this time are unknown. NULL: all are known.';
 COMMENT ON COLUMN waljet.consumer_declaration.pause_notes IS 'For each of paused_types that was paused on the status page: by whom, when and why.';
+COMMENT ON COLUMN waljet.consumer_declaration.start_check IS 'For a new consumer without a start: due until a dispatcher has looked for old events, and paused if it has found some.';
 
 CREATE TABLE waljet.consumer_type (
     name               text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
@@ -856,8 +859,12 @@ AS $$
 $$;
 
 -- A worker calls this at its start. It declares a consumer or adds types to it, and returns the consumer's subject.
+--
+-- The default of start is 'first', and also records that nobody has chosen it. The libraries pass the same expression, which
+-- works with an older schema too: a release may declare its workers before waljet has migrated the database.
 CREATE OR REPLACE FUNCTION waljet.add_consumer(
-    name text, types text[], start text DEFAULT 'first', attempts integer DEFAULT 15
+    name text, types text[], start text DEFAULT set_config('waljet.default_start', 'first', true),
+    attempts integer DEFAULT 15
 ) RETURNS text
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -1104,6 +1111,7 @@ DECLARE
     END;
     counts_from timestamptz := clock_timestamp();
     declared record;
+    has_start constant boolean := current_setting('waljet.default_start', true) IS DISTINCT FROM $3;
     -- A control character, and a space of any width. In UTF-8 as hexadecimal digits, since the database's encoding may
     -- lack these characters.
     control constant text := '^(..)*([01].|7f|c2[89])';
@@ -1116,6 +1124,7 @@ BEGIN
     IF wrong IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
     END IF;
+    PERFORM set_config('waljet.default_start', '', true);
     IF waljet.is_being_restored() THEN
         RAISE object_not_in_prerequisite_state USING
             MESSAGE = 'waljet.add_consumer: the tables of consumers lack their primary keys, as during a restore';
@@ -1176,6 +1185,12 @@ BEGIN
     IF NOT FOUND THEN
         UPDATE waljet.consumer_declaration SET attempts = $4, declared_at = counts_from, stream = coalesce(stream, $5)
         WHERE name = $1 RETURNING identity, stream, bound_role INTO STRICT declared;
+        -- A consumer that has not begun takes the start that a worker chooses later.
+        UPDATE waljet.consumer_declaration SET start_check = NULL WHERE name = $1 AND start_check IS NOT NULL AND has_start;
+        IF FOUND AND $3 = 'new' AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = $1) THEN
+            UPDATE waljet.consumer_type t SET since = d.first_declared_at FROM waljet.consumer_declaration d
+            WHERE d.name = $1 AND t.name = $1 AND t.since IS NULL;
+        END IF;
     ELSIF (SELECT count(*) FROM waljet.consumer_declaration) > 1000 THEN
         RAISE SQLSTATE 'WJ006' USING MESSAGE = format(
             'consumer "%s" is new, but the database has 1000 consumers, which is the most; all replicas of a service '
@@ -1183,6 +1198,10 @@ BEGIN
     -- A consumer of the crate that becomes one of workers continues at its position.
     ELSIF $3 = 'first' OR EXISTS (SELECT FROM waljet.consumer WHERE name = $1) THEN
         counts_from := NULL;
+        -- Consumers that begin within a minute of each other belong to one first deployment.
+        UPDATE waljet.consumer_declaration SET start_check = 'due' WHERE name = $1 AND NOT has_start
+            AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = $1)
+            AND EXISTS (SELECT FROM waljet.consumer_declaration WHERE first_declared_at < now() - interval '1 minute');
     END IF;
     IF declared.bound_role IS NOT NULL THEN
         PERFORM waljet.check_bound_role($1, declared.bound_role);
@@ -1225,56 +1244,8 @@ BEGIN
 END
 $$;
 
--- The same as the function without a fingerprint, but the mark also has the fingerprint of the event's message.
-CREATE OR REPLACE FUNCTION waljet.begin_event(
-    consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer, fingerprint bigint
-) RETURNS integer
-    LANGUAGE plpgsql VOLATILE
-    SET search_path = pg_catalog, pg_temp
-AS $$
-#variable_conflict use_column
-DECLARE
-    setting text;
-BEGIN
-    IF $5 IS NOT NULL THEN
-        FOREACH setting IN ARRAY ARRAY['statement_timeout', 'idle_in_transaction_session_timeout'] LOOP
-            -- A shorter limit stays.
-            IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND $5 * interval '1 ms' THEN
-                setting := set_config(setting, $5::text, true);
-            END IF;
-        END LOOP;
-    END IF;
-    -- A new owner waits for this lock, and with it for the end of this transaction. 1463897418 is WALJ in ASCII.
-    IF NOT pg_try_advisory_xact_lock_shared(1463897418, $1) THEN
-        PERFORM pg_advisory_xact_lock_shared(1463897418, $1);
-    END IF;
-    -- At other levels the snapshot may be older than the lock. This fails if the consumer's row has changed since, and
-    -- otherwise does nothing. Fence 3 of waljet.claim explains why.
-    IF current_setting('transaction_isolation') <> 'read committed' THEN
-        INSERT INTO waljet.consumer (id, name, stream, stream_created) OVERRIDING SYSTEM VALUE
-        SELECT c.id, '', '', 0 FROM waljet.consumer c WHERE c.id = $1
-        ON CONFLICT (id) DO NOTHING;
-        IF FOUND THEN
-            RAISE serialization_failure USING MESSAGE = 'waljet.begin_event: the consumer has just been removed';
-        END IF;
-    END IF;
-    IF $4 IS NULL THEN
-        DELETE FROM waljet.consumer_event e USING waljet.consumer c
-        WHERE e.number = $3 AND e.consumer = $1 AND c.id = $1 AND c.epoch = $2;
-    ELSE
-        INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint)
-        SELECT $1, $3, $4, $6 FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2
-        ON CONFLICT DO NOTHING;
-    END IF;
-    IF FOUND THEN
-        RETURN 1;
-    END IF;
-    PERFORM FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2;
-    RETURN FOUND::integer - 1;
-END
-$$;
-
--- The same as the function without the hash of the id, but the mark also matches its event after the stream was rebuilt.
+-- The same as the function with five arguments, but the mark also has the fingerprint of the event's message and the hash
+-- of its id. With these, the mark matches its event after the stream was rebuilt.
 CREATE OR REPLACE FUNCTION waljet.begin_event(
     consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer, fingerprint bigint,
     id_hash bigint
@@ -1766,7 +1737,6 @@ GRANT EXECUTE ON FUNCTION waljet.stream_marks() TO PUBLIC;
 REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text), waljet.add_types,
     waljet.keep_declared_stream, waljet.note_database_history FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.oldest_transaction() TO PUBLIC;
-GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) TO PUBLIC;
 REVOKE EXECUTE ON FUNCTION waljet.pass_jobs_on FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[]) TO PUBLIC;
@@ -2048,15 +2018,12 @@ GRANT EXECUTE ON FUNCTION waljet.oldest_transaction() TO PUBLIC;
 ALTER TABLE waljet.consumer_type ADD COLUMN IF NOT EXISTS oldest_transaction text;
 ALTER TABLE waljet.consumer_type ALTER COLUMN oldest_transaction SET DEFAULT waljet.oldest_transaction();
 COMMENT ON COLUMN waljet.consumer_type.oldest_transaction IS 'What waljet.oldest_transaction returned when the type was declared.';
--- It has the privileges of its caller, so the grants on the tables decide who may use it.
-GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) TO PUBLIC;
 -- All objects of this part have one owner, also if a role with more privileges runs this.
 DO $$
 DECLARE
     heir constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_type'::regclass);
 BEGIN
     EXECUTE format('ALTER FUNCTION waljet.oldest_transaction() OWNER TO %s', heir);
-    EXECUTE format('ALTER FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) OWNER TO %s', heir);
 END
 $$;
 $sql$; END IF;
@@ -2247,7 +2214,9 @@ $sql$; END IF;
 
 IF installed < 18 THEN EXECUTE $sql$
 ALTER TABLE waljet.consumer_declaration ADD COLUMN IF NOT EXISTS pause_notes jsonb NOT NULL DEFAULT '{}';
+ALTER TABLE waljet.consumer_declaration ADD COLUMN IF NOT EXISTS start_check text;
 COMMENT ON COLUMN waljet.consumer_declaration.pause_notes IS 'For each of paused_types that was paused on the status page: by whom, when and why.';
+COMMENT ON COLUMN waljet.consumer_declaration.start_check IS 'For a new consumer without a start: due until a dispatcher has looked for old events, and paused if it has found some.';
 -- The roles that watch consumers may read some columns.
 DO $$
 DECLARE
@@ -2259,10 +2228,12 @@ BEGIN
         WHERE c.attrelid = 'waljet.consumer_declaration'::regclass AND c.attname = 'paused_types'
             AND a.privilege_type = 'SELECT'
     LOOP
-        EXECUTE format('GRANT SELECT (pause_notes) ON waljet.consumer_declaration TO %s', watcher);
+        EXECUTE format('GRANT SELECT (pause_notes, start_check) ON waljet.consumer_declaration TO %s', watcher);
     END LOOP;
 END
 $$;
+-- No program calls this form once the tables have the hashes of ids.
+DROP FUNCTION IF EXISTS waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint);
 $sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.

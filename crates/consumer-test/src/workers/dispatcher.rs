@@ -23,6 +23,12 @@ impl Dispatcher {
     /// Starts a dispatcher for the test's stream. `subject` is the subject of the worker's requests.
     pub(super) async fn start(test: &Test<'_>, subject: &str) -> Result<Self, Fault> {
         refuse_used_consumer(&test.session, subject).await?;
+        // The test's events are older than the declaration, but no other consumer has had them.
+        let allow_old_events = format!(
+            "UPDATE waljet.consumer_declaration SET start_check = NULL WHERE waljet.work_subject(identity) = {}",
+            quote_literal(subject)
+        );
+        test.session.first_column("let the consumer start", &allow_old_events).await?;
         let existing_ids = test.session.first_column("read the consumers", "SELECT id FROM waljet.consumer").await?;
         let stream = quote_literal(test.stream.name());
         let new_consumers = format!("stream = {stream} AND id <> ALL ('{{{}}}')", existing_ids.join(","));

@@ -242,8 +242,8 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Begins with the oldest event of the stream, which is the default. Without this, a new
-    /// [worker](Self::worker_for) logs a warning, since it would for example mail all past customers.
+    /// Begins with the oldest event of the stream, which is the default. Without this, the dispatcher pauses a new
+    /// [worker](Self::worker_for) that joins older consumers, if it would for example mail all past customers.
     pub fn with_old_events(mut self) -> Self {
         self.start = Some(StartPosition::First);
         self
@@ -475,15 +475,12 @@ impl<P: Pool + Clone> Consumer<P> {
                 first_types.extend_from_slice(&member.handler.types);
             }
         }
-        // Warn about old events only if the service has not chosen where to start.
-        let warned_types = if self.start.is_none() { types.clone() } else { Vec::new() };
         let declarer = Declarer {
             pool: Arc::new(self.pool),
             name: self.name,
             types,
             first_types,
-            only_new: self.start == Some(StartPosition::New),
-            warned_types,
+            start: self.start.map_or("", |start| if start == StartPosition::New { "new" } else { "first" }),
             stream: self.stream,
             attempts: self.attempts.unwrap_or(self.limits.retries.attempts),
         };

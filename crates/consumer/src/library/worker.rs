@@ -10,7 +10,6 @@
 //! Each reply also has the dispatcher's protocol *revision*, and the worker stops at one that is too low.
 
 pub(super) mod declaration;
-mod old_events;
 pub(super) mod team;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -33,7 +32,7 @@ use waljet_engine::sql::SqlError;
 use waljet_engine::ticks;
 use waljet_fault::{Fault, process_name};
 
-use self::declaration::{Declared, Declarer};
+use self::declaration::Declarer;
 use self::team::Member;
 use super::claim::CLAIM_TIMEOUT;
 use super::delivery::Delivery;
@@ -93,6 +92,8 @@ pub(crate) struct Worker {
     queue: VecDeque<(Task, Instant)>,
     /// The tasks that have started, by their ids.
     running: BTreeMap<String, Running>,
+    /// The error in the last reply, so that a repeated one is logged once.
+    refusal: Option<String>,
     /// The results for the next request.
     answers: Vec<WorkerReply>,
     /// When the last request was sent.
@@ -137,10 +138,7 @@ impl Running {
 impl Worker {
     /// Declares the consumer, and waits for the database if that is necessary.
     pub(crate) async fn declare(client: Client, declarer: Declarer, options: WorkerOptions) -> Result<Self, Fault> {
-        let Declared { subject, is_new } = declarer.declare_first().await?;
-        if is_new {
-            old_events::warn(&declarer).await;
-        }
+        let subject = declarer.declare_first().await?;
         let reply_subject = client.new_inbox();
         let replies = client.subscribe(reply_subject.clone()).await;
         Ok(Self {
@@ -156,6 +154,7 @@ impl Worker {
             name: process_name(),
             queue: VecDeque::new(),
             running: BTreeMap::new(),
+            refusal: None,
             answers: Vec::new(),
             last_request: Instant::now(),
             last_reply: Some(Instant::now()),
@@ -252,9 +251,10 @@ impl Worker {
     fn receive(&mut self, body: &Bytes) {
         let Some((reply, mut payloads)) = DispatcherResponse::decode(body) else { return };
         self.last_reply = (!reply.declare).then(Instant::now);
-        if let Some(error) = reply.error {
+        if let Some(error) = reply.error.as_ref().filter(|_| reply.error != self.refusal) {
             tracing::error!(code = %SETTINGS, error, "the dispatcher has refused a request");
         }
+        self.refusal = reply.error;
         if reply.revision < REVISION {
             let message =
                 format!("the dispatcher has revision {} of the protocol, expected {REVISION} or later", reply.revision);

@@ -86,12 +86,31 @@ impl<M> BackfillSearch<M> {
 }
 
 impl<M> EarlierEvent<M> {
-    pub(super) fn facts(&self) -> EventFacts<'_> {
+    pub(crate) fn facts(&self) -> EventFacts<'_> {
         EventFacts::of(&self.arrived, self.time, RelativePosition::Behind)
     }
 
     /// Returns whether the event is older than its type's start time, so that only a new backfill would deliver it.
     pub(super) fn is_too_old_for(&self, subscription: &Subscription) -> bool {
         !self.arrived.ignored && matches!(subscription.disposition(&self.facts()), EventDisposition::TooOld(_))
+    }
+}
+
+#[cfg(test)]
+impl EarlierEvent<()> {
+    /// Returns an event that was committed `at` a time, which is also its sequence.
+    pub(crate) fn of_kind(kind: &str, at: i64) -> Self {
+        let arrived = Arrived {
+            position: waljet_engine::rules::Position::new(at.cast_unsigned(), at),
+            id: at.to_string().into(),
+            key: "aggregate".into(),
+            short_key: None,
+            kind: kind.into(),
+            tenant: None,
+            ignored: false,
+            size: 1,
+            message: ().into(),
+        };
+        Self { arrived, time: at.into() }
     }
 }

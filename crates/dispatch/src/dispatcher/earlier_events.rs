@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
-use waljet_engine::database::{Backfill, CoverageChange, SkippedEvents, Subscription};
+use waljet_engine::database::{Backfill, CheckedType, CoverageChange, Subscription};
 use waljet_engine::ready;
 use waljet_engine::service::ConsumerService;
 use waljet_fault::{Fault, hint};
@@ -38,9 +38,7 @@ pub(super) struct EarlierEvents {
     /// The state of the search between two batches. It continues from here once its last batch is stored.
     paused_search: Option<Box<SearchState>>,
     /// The result of the check for skipped events, by pattern, until it is stored.
-    check_result: Option<Vec<(String, Option<SkippedEvents>)>>,
-    /// The patterns that have to be marked for another such check.
-    patterns_to_recheck: Vec<String>,
+    check_result: Option<Vec<CheckedType>>,
     /// Whether a database change is in progress, so that the subscription is outdated.
     is_changing: bool,
     /// Since when the search has been running without progress.
@@ -64,7 +62,7 @@ enum ReadResult {
     /// The next batch of the backfills, and the search state from which to continue.
     Batch(BackfillBatch<Event>, Box<SearchState>),
     /// The skipped events, if any, of each checked pattern.
-    Skipped(Vec<(String, Option<SkippedEvents>)>),
+    Skipped(Vec<CheckedType>),
 }
 
 impl EarlierEvents {
@@ -77,7 +75,6 @@ impl EarlierEvents {
             read_task: None,
             paused_search: None,
             check_result: None,
-            patterns_to_recheck: Vec::new(),
             is_changing: false,
             searching_since: None,
         }
@@ -87,7 +84,7 @@ impl EarlierEvents {
     pub(super) fn follow(&mut self, subscription: &Arc<Subscription>, late_types: Vec<String>) {
         self.is_changing = false;
         // A running read or an unstored result belongs to the old subscription, so discard it.
-        if self.subscription != *subscription || !late_types.is_empty() {
+        if self.subscription != *subscription {
             self.log_backfills(subscription);
             self.has_work = subscription.types.iter().any(|own| own.backfill.is_some() || own.needs_check);
             self.subscription = subscription.clone();
@@ -95,7 +92,8 @@ impl EarlierEvents {
             self.check_result = None;
         }
         if !subscription.backfills().any(Backfill::is_searching) {
-            self.searching_since = None;
+            self.searching_since =
+                self.searching_since.filter(|_| subscription.types.iter().any(|own| own.needs_check));
             self.paused_search = None;
         }
         for pattern in late_types {
@@ -107,7 +105,6 @@ impl EarlierEvents {
                 hint = %hint.printed(),
                 "skipping events that are older than their type's declaration"
             );
-            self.patterns_to_recheck.push(pattern);
         }
     }
 
@@ -136,7 +133,12 @@ impl EarlierEvents {
             return;
         }
         let (reader, subscription) = (self.reader.clone(), self.subscription.clone());
-        if backfills.wants_batch() {
+        if backfills.wants_check() {
+            self.read_task = Some(Box::pin(async move {
+                let result = find_skipped(&reader.stream, &subscription).await;
+                reader.ok_or_back_off(result.map(ReadResult::Skipped)).await
+            }));
+        } else if backfills.wants_batch() {
             self.searching_since.get_or_insert_with(Instant::now);
             // Continue the paused search only if the database has exactly the progress that the search has reached.
             let paused_search =
@@ -145,16 +147,10 @@ impl EarlierEvents {
                 let result = reader.search(&subscription, paused_search).await;
                 reader.ok_or_back_off(result).await
             }));
-        } else if backfills.all().next().is_none() && subscription.unnoticed_drops().is_empty() {
-            // The check for skipped events waits until no backfill runs, and all dropped types are recorded.
-            self.read_task = Some(Box::pin(async move {
-                let result = find_skipped(&reader.stream, &subscription).await;
-                reader.ok_or_back_off(result.map(ReadResult::Skipped)).await
-            }));
         }
     }
 
-    /// Returns whether the search of the backfills keeps failing, or hangs.
+    /// Returns whether a check or the search of the backfills keeps failing, or the search hangs.
     pub(super) fn is_stalled(&self) -> bool {
         self.searching_since.is_some_and(|since| since.elapsed() >= STALL_THRESHOLD)
     }
@@ -163,6 +159,10 @@ impl EarlierEvents {
     pub(super) async fn next(&mut self) -> Option<BackfillBatch<Event>> {
         let found = ready(self.read_task.as_mut()).await;
         self.read_task = None;
+        if found.is_none() {
+            // A check reports no progress, so only its failures show that it is stalled.
+            self.searching_since.get_or_insert_with(Instant::now);
+        }
         match found? {
             ReadResult::Batch(batch, search) => {
                 if batch.old != batch.new {
@@ -173,6 +173,7 @@ impl EarlierEvents {
                 Some(batch)
             }
             ReadResult::Skipped(check_result) => {
+                self.searching_since = None;
                 self.check_result = Some(check_result);
                 None
             }
@@ -187,14 +188,11 @@ impl EarlierEvents {
         Some(change)
     }
 
-    /// Returns the change that requests another check for skipped events, or else stores and logs the last result.
+    /// Returns the change that stores the result of the last check, and logs what needs an operator.
     fn own_change(&mut self) -> Option<CoverageChange<Event>> {
-        if !self.patterns_to_recheck.is_empty() {
-            return Some(CoverageChange::CheckAgain(std::mem::take(&mut self.patterns_to_recheck)));
-        }
         let check_result = self.check_result.take()?;
         let consumer = &self.reader.consumer;
-        for (pattern, skipped) in &check_result {
+        for CheckedType { pattern, skipped, .. } in &check_result {
             let Some(skipped) = *skipped else { continue };
             let hint = repair_command(consumer, pattern, skipped);
             tracing::warn!(

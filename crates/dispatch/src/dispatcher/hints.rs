@@ -12,6 +12,22 @@ use waljet_fault::{Fault, Hint, hint, shell_operand};
 /// The prefix of the id of a gap that concerns a declared type, and not messages missing from the stream.
 pub const UNSURE_TYPE_GAP: &str = "unsure-type-";
 
+/// Continues a sentence about a consumer that waits for its workers to choose a start.
+pub const PAUSED_WITHOUT_START: &str = "is paused: it is new, its workers have no start option, and it would process old \
+    events, whose effects may exist already";
+
+/// Returns the ways to end that pause.
+#[must_use]
+pub fn start_hint(consumer: &str) -> Hint {
+    let name = shell_operand(consumer);
+    hint!(
+        "to skip the old events, deploy the workers with start=\"new\"; to process them, with start=\"first\". If it \
+         replaces another consumer, stop its workers, and run `{}` and `{}`",
+        command(format!("consumers remove --yes {name}")),
+        command(format!("consumers rename --yes OLD_NAME {name}"))
+    )
+}
+
 /// Returns what to run or to set. The dispatcher restarts a stopped consumer automatically.
 pub(super) fn for_operator(consumer: &str, situation: Situation<'_>) -> Hint {
     let name = shell_operand(consumer);

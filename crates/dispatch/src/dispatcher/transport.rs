@@ -241,7 +241,7 @@ struct TaskMessage<'a> {
 
 /// Publishes, unless the client's buffer is full. The owner must not block while NATS is down, and the rules tolerate
 /// lost messages.
-fn try_publish<T>(publish: impl Future<Output = T>) {
+pub(super) fn try_publish<T>(publish: impl Future<Output = T>) {
     // Poll the future once. `unconstrained` keeps Tokio's cooperative scheduling from making that poll yield.
     tokio::task::unconstrained(publish).now_or_never();
 }

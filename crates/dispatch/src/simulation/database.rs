@@ -94,6 +94,8 @@ pub(super) struct SimDatabase {
     pub(super) shelved: usize,
     /// The events of each batch of a backfill.
     pub(super) backfilled: Vec<Vec<(usize, u32)>>,
+    /// The numbers of the rows that backfills have stored.
+    backfilled_rows: BTreeSet<i64>,
     pub(super) attempts: u32,
     pub(super) pauses: OperatorPauses,
     pub(super) skips: Vec<Skip>,

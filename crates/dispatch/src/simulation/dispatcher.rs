@@ -2,13 +2,13 @@
 
 use std::collections::HashSet;
 
-use waljet_engine::database::{Declaration, JobTable};
+use waljet_engine::database::{CoverageChange, Declaration, JobTable};
 use waljet_engine::rules::{EventLocation, KeyedScheduler, Time};
 
 use super::database::SimDatabase;
 use super::stream::{SimMessage, SimStream};
 use super::worker_set::SimWorkerSet;
-use crate::backfill::{BackfillSearch, EarlierEvent};
+use crate::backfill::{BackfillSearch, EarlierEvent, SkippedCheck};
 use crate::dispatcher::rules::{Dispatch, Stop};
 
 /// The size limit of a task. Each simulated event has one byte, so a batch has at most three events.
@@ -96,7 +96,10 @@ impl Dispatcher {
                 Some(declaration) => database.digest.add(self.rules.apply_declaration(lanes, declaration)),
                 None => {
                     search(&mut self.rules, stream, || random.u64(1..30));
-                    if let Some(change) = self.rules.next_coverage_change(lanes) {
+                    let change = self.rules.next_coverage_change(lanes);
+                    // A check takes a while, during which further events are read.
+                    let is_checked = change.is_none() && self.rules.backfills().wants_check() && random.u8(..4) == 0;
+                    if let Some(change) = change.or_else(|| is_checked.then(|| check(&self.rules, stream))) {
                         return self.declaration = Some(database.change_coverage(self.epoch, change, stream.clock));
                     }
                     self.declaration =
@@ -141,4 +144,15 @@ pub(super) fn search(rules: &mut Dispatch<SimMessage>, stream: &SimStream, count
         search.read(EarlierEvent { arrived: message.arrived(), time: message.position.stored_at.into() });
     }
     rules.backfills().offer(search.take_batch(to));
+}
+
+/// Looks for the skipped events of the types that need a check.
+fn check(rules: &Dispatch<SimMessage>, stream: &SimStream) -> CoverageChange<SimMessage> {
+    let messages = stream.messages.iter().filter(|message| message.event.is_some());
+    let events: Vec<_> =
+        messages.map(|one| EarlierEvent { arrived: one.arrived(), time: one.position.stored_at.into() }).collect();
+    let mut check = SkippedCheck::new(rules.subscription());
+    events.iter().for_each(|event| check.read_recent(event));
+    events.iter().for_each(|event| check.read_older(event));
+    CoverageChange::Checked(check.finish())
 }

@@ -18,6 +18,8 @@ const ADDED: [&str; 5] = ["order.paid", "order.*", "user.created", "late", "fore
 const DROPPED: &str = "user.created";
 /// The pattern whose events may be skipped.
 const SKIPPED: &str = "foreign";
+/// The pattern that may get its earlier events from neither an option nor an operator.
+const AUTOMATIC: &str = "late";
 
 /// An aggregate, and the number of one of its events.
 type EventId = (usize, u32);
@@ -29,6 +31,8 @@ pub(super) struct Releases {
     without_start: Vec<&'static str>,
     /// The prediction made when the faults ended: whether a handler will get each event, where that was certain.
     predicted: Vec<(EventId, bool)>,
+    /// Whether only the dispatcher requests backfills of [`AUTOMATIC`].
+    pub(super) is_automatic: bool,
     /// How often `repair` was called.
     repairs: u8,
 }
@@ -45,6 +49,9 @@ impl Releases {
         stream.clock += 1;
         let pattern = ADDED[random.usize(..ADDED.len())];
         match random.u8(..14) {
+            0..5 | 6..10 if self.is_automatic && pattern == AUTOMATIC => {
+                database.declare_for_check(pattern, stream.clock)
+            }
             0..3 => database.declare(pattern, Some(stream.clock), true),
             3..5 => {
                 self.without_start.push(pattern);
@@ -66,7 +73,9 @@ impl Releases {
                 .map(|position| decision(&subscription, message, position));
             // Make no prediction for a dropped or skipped event: a handler may have processed it before that.
             if !decisions.iter().any(|one| matches!(one, EventDisposition::Dropped(_) | EventDisposition::Skipped(_))) {
-                self.predicted.push((event, decisions[0].is_for_handler()));
+                let is_automatic = self.is_automatic
+                    && matches!(decisions[0], EventDisposition::TooOld(own) if own.range.pattern == AUTOMATIC);
+                self.predicted.push((event, is_automatic || decisions[0].is_for_handler()));
             }
         }
     }
@@ -80,6 +89,9 @@ impl Releases {
         }
         stream.clock += 1;
         self.repairs += 1;
+        if self.is_automatic {
+            database.declare_for_check(AUTOMATIC, stream.clock);
+        }
         match self.repairs {
             1 => ADDED.iter().for_each(|pattern| database.declare(pattern, Some(stream.clock), true)),
             2 => self.without_start.iter().for_each(|pattern| database.request_backfill(pattern, None)),
@@ -131,6 +143,7 @@ impl Releases {
             let mut with_start = ["late", "foreign"].into_iter().filter(|one| !self.without_start.contains(one));
             let earlier = || effects.iter().filter(|event| undeclared.contains(*event));
             let is_in_order = in_time.is_sorted()
+                && (!self.is_automatic || effects.iter().filter(|event| kind(**event) == AUTOMATIC).is_sorted())
                 && with_start.all(|one| earlier().filter(|event| kind(**event) == one).is_sorted())
                 && backfilled.iter().all(|batch| own(batch).is_sorted())
                 && KINDS.iter().all(keeps_order_of);

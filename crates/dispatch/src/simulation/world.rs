@@ -97,6 +97,13 @@ impl SimWorld {
         self.database.passed.len()
     }
 
+    /// Like [`Self::with_releases`], and one type gets its earlier events only from an automatic backfill.
+    pub(super) fn with_automatic_backfill(self) -> Self {
+        let mut world = self.with_releases();
+        world.releases.iter_mut().for_each(|releases| releases.is_automatic = true);
+        world
+    }
+
     /// Deploys handlers before or after their events are published.
     pub(super) fn with_releases(mut self) -> Self {
         self.loses_messages = false;
@@ -149,7 +156,7 @@ impl SimWorld {
             // Wait for the position to reach the end, too: a gap is detected only when the position is stored.
             let is_settled = self.database.position.sequence >= self.stream.last.sequence
                 && self.database.stored() == 0
-                && self.database.subscription().backfills().next().is_none();
+                && self.database.types.iter().all(|own| own.backfill.is_none() && !own.needs_check);
             if is_settled && self.processes.last().is_some_and(|owner| owner.is_idle(&self.stream)) {
                 if let (Some(releases), Some(worker_set)) = (&mut self.releases, &mut self.worker_set)
                     && releases.repair(&mut self.database, &mut self.stream)

@@ -36,11 +36,16 @@ const SETTINGS_COLUMNS: &str = "d.stream, d.bound_role,
 const NO_SETTINGS: &str = "NULL::text AS stream, NULL::text AS bound_role, NULL::text AS rival_stream";
 
 /// Selects the JSON of the [`LateType`]s: the types that have an unfinished backfill (a delivery of their earlier
-/// events), or whose events were skipped within the last day because they preceded the declaration. Skipped events are
-/// no longer reported once a rewind has moved the type's start time, `since`, back to include them.
+/// events), that were added and are not checked yet, or whose events were skipped within the last day because they
+/// preceded the declaration. Skipped events are no longer reported once a rewind has moved the type's start time,
+/// `since`, back to include them.
 const LATE_TYPES_COLUMN: &str = "to_json(ARRAY(
-    SELECT json_build_object('pattern', pattern, 'backfill', backfill - 'except', 'skipped', skipped)
-    FROM waljet.consumer_type t WHERE t.name = d.name AND (backfill IS NOT NULL
+    SELECT json_build_object(
+        'pattern', pattern, 'backfill', backfill - 'except', 'skipped', skipped, 'is_unchecked', is_unchecked)
+    FROM waljet.consumer_type t, LATERAL (SELECT needs_check AND (original_since, skipped) IS NULL AND EXISTS (
+        SELECT FROM waljet.consumer_type older WHERE older.name = d.name AND (older.since < t.since) IS NOT FALSE
+    )) added (is_unchecked)
+    WHERE t.name = d.name AND (backfill IS NOT NULL OR is_unchecked
         OR timestamptz '2000-01-01 00:00+00' + (skipped ->> 'since')::bigint * interval '1 us'
             BETWEEN now() - interval '1 day' AND since - interval '1 us')
     ORDER BY pattern))::text";
@@ -80,6 +85,8 @@ pub struct LateType {
     pub backfill: Option<Backfill>,
     /// The type's events that were skipped because they came shortly before its declaration.
     pub skipped: Option<SkippedEvents>,
+    /// Whether the dispatcher has yet to look for such events, which may get a backfill.
+    pub is_unchecked: bool,
 }
 
 /// Which events a consumer gets, and who may process them.
@@ -100,6 +107,8 @@ pub struct Pauses {
     pub types: Vec<String>,
     /// For those of `types` that were paused over HTTP: by whom, when and why.
     pub notes: BTreeMap<String, String>,
+    /// Whether the dispatcher has paused the new consumer until its workers choose a start.
+    pub awaits_start: bool,
     /// How often the consumer was resumed.
     pub resumes: i32,
 }
@@ -134,6 +143,7 @@ impl ConsumerTables {
         let has_pauses = readable.has("consumer_declaration", &["paused_types", "resumes"]);
         let pauses = if has_pauses { PAUSE_COLUMNS } else { "'{}'::text[] AS paused_types, 0 AS resumes" };
         let notes = if readable.has("consumer_declaration", &["pause_notes"]) { "d.pause_notes::text" } else { "'{}'" };
+        let start_check = if readable.has("consumer_declaration", &["start_check"]) { "d.start_check" } else { "''" };
         let report = if readable.has("consumer_dispatch", &["report"]) { REPORT_COLUMN } else { "NULL::text" };
         let has_settings = readable.has("consumer_declaration", &["stream", "bound_role"])
             && readable.has("consumer_dispatch", &["rival_stream", "rival_seen_at"]);
@@ -152,6 +162,7 @@ impl ConsumerTables {
                 (NOT ({is_owned}) AND p.seen_at >= now() - interval '1 s'
                     * CASE WHEN s.workers > 0 THEN {lease} ELSE {HANDOVER_SECONDS} END) IS TRUE AS is_between_owners,
                 {COPIED_AT} IS NOT NULL AS is_in_copy, {late_types} AS late_types, {notes} AS pause_notes,
+                ({start_check} = 'paused' AND c.id IS NULL) IS TRUE AS awaits_start,
                 CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap, {pauses}, {report} AS report
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
                 LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
@@ -247,6 +258,7 @@ fn declaration(row: &Row) -> Result<DeclarationRow, tokio_postgres::Error> {
     let pauses = Pauses {
         types: row.try_get("paused_types")?,
         notes: serde_json::from_str(row.try_get("pause_notes")?).unwrap_or_default(),
+        awaits_start: row.try_get("awaits_start")?,
         resumes: row.try_get("resumes")?,
     };
     let settings = Settings {

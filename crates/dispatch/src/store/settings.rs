@@ -77,10 +77,11 @@ impl ConsumerTables {
     }
 
     /// Records an operator's decision about the unsure types. If the database `was_restored`, they apply to all events
-    /// after the consumer's position. Otherwise they are new, and keep their start times.
+    /// after the consumer's position. Otherwise they are new, and keep their start times. `unsure_until` stays set,
+    /// so that no automatic backfill overrules the decision.
     pub async fn decide_unsure_types(&self, name: &str, was_restored: bool) -> Result<(), Fault> {
         let sql = "
-            UPDATE waljet.consumer_type t SET unsure_until = NULL,
+            UPDATE waljet.consumer_type t SET unsure_until = '-infinity',
                 counts_after = CASE WHEN $2 THEN p.done_to END,
                 since = CASE WHEN NOT $2 THEN since
                     ELSE least(since, timestamptz '2000-01-01 00:00+00' + p.stored_at * interval '1 microsecond') END

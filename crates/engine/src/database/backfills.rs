@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use serde::Serialize;
 use serde_json::{Value, json};
 use waljet_event::headers;
 use waljet_stream::{Event, StoredHead};
@@ -40,13 +41,24 @@ pub enum CoverageChange<M> {
         /// The events that the backfills found between `old` and `new`. They are added to the stored events.
         events: Vec<Arrived<M>>,
     },
-    /// The owner has looked for the skipped events of these types. Each pattern has what was found, if anything.
-    Checked(Vec<(String, Option<SkippedEvents>)>),
+    /// The owner has looked for the skipped events of these types.
+    Checked(Vec<CheckedType>),
     /// The owner must check these types for skipped events again, because older events of these types have arrived.
     CheckAgain(Vec<String>),
     /// Shelve these rows (give them a separate key): they have no handler, and must not block their aggregates. All
     /// other rows are unshelved.
     Shelve(BackfilledRows),
+}
+
+/// What the owner has found among the events before the declaration of a type.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub struct CheckedType {
+    /// The type or pattern.
+    pub pattern: String,
+    /// The skipped events, if an operator has to decide about them.
+    pub skipped: Option<SkippedEvents>,
+    /// The request for a backfill, if the skipped events need no decision.
+    pub backfill: Option<Backfill>,
 }
 
 impl OwnerToken {
@@ -67,10 +79,11 @@ impl OwnerToken {
                 }
             }
             CoverageChange::Checked(found) => {
-                // Each `found` is [pattern, skipped events or null].
                 let statement = format!(
-                    "UPDATE waljet.consumer_type SET needs_check = false, skipped = nullif(found -> 1, 'null')
-                    FROM jsonb_array_elements($1::jsonb) found WHERE {is_own} AND pattern = found ->> 0 AND needs_check"
+                    "UPDATE waljet.consumer_type t
+                    SET needs_check = false, skipped = found.skipped, backfill = coalesce(t.backfill, found.backfill)
+                    FROM jsonb_to_recordset($1::jsonb) found (pattern text, skipped jsonb, backfill jsonb)
+                    WHERE {is_own} AND t.pattern = found.pattern AND needs_check"
                 );
                 tx.rows(&statement, &[json!(found).to_string()]).await?;
             }

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use waljet_event::patterns_overlap;
 
+use super::list;
 use super::ownership::OwnerToken;
 use super::subscription::{Subscription, TypeState};
+use super::type_range::TypeRange;
 use crate::sql::{Connection, SqlError, base64, like_pattern};
 
 /// **Stored data**: the suffix of a shelved row's key. All versions order rows by key, so the other events of the
@@ -24,6 +26,9 @@ pub struct BackfilledRows {
     /// The selected types that overlap a backfilled type, each with the time of its declaration. A later event of such
     /// a type is not backfilled, so it keeps its place in the order.
     pub declared: Vec<(String, i64)>,
+    /// The dropped types that overlap a backfilled type. An event that has waited under one of them is not backfilled
+    /// either.
+    pub former: Vec<TypeRange>,
     /// Other declared types that match some of the same events. Events of those types are excluded.
     pub except: Vec<String>,
 }
@@ -48,13 +53,15 @@ impl BackfilledRows {
                 }
             }
         }
-        Self { types, declared, except }
+        let overlaps = |range: &&TypeRange| types.iter().any(|backfilled| patterns_overlap(backfilled, &range.pattern));
+        let former = subscription.former_types.iter().filter(overlaps).cloned().collect();
+        Self { types, declared, former, except }
     }
 
     /// Returns the SQL condition that matches the selected rows.
     ///
     /// A row counts as backfilled if its `published_at` equals its `stored_at`, because a backfill sets both to the
-    /// current time. It also counts if its message was published before any of its types was declared.
+    /// current time. It also counts if its message was published while none of its types was declared.
     pub fn condition(&self) -> String {
         let has_type = |pattern| format!("event_type LIKE decode('{}', 'base64')", base64(like_pattern(pattern)));
         let mut has_backfilled_type = "false".to_owned();
@@ -62,9 +69,15 @@ impl BackfilledRows {
             has_backfilled_type += &format!(" OR {}", has_type(pattern));
         }
         let mut was_declared = "false".to_owned();
+        let time = |micros: i64| format!("timestamptz '2000-01-01 00:00+00' + {micros} * interval '1 us'");
         for (pattern, declared_at) in &self.declared {
-            let declared_at = format!("timestamptz '2000-01-01 00:00+00' + {declared_at} * interval '1 us'");
-            was_declared += &format!(" OR {} AND published_at >= {declared_at}", has_type(pattern));
+            was_declared += &format!(" OR {} AND published_at >= {}", has_type(pattern), time(*declared_at));
+        }
+        for TypeRange { pattern, since, noticed, taken_back, .. } in &self.former {
+            let from = since.map(|since| format!(" AND published_at >= {}", time(since))).unwrap_or_default();
+            let until = noticed.map(|(at, _)| format!(" AND published_at <= {}", time(at))).unwrap_or_default();
+            let is_kept = format!("coalesce(sequence, 0) <> ALL ('{{{}}}'::bigint[])", list(taken_back.iter()));
+            was_declared += &format!(" OR {}{from}{until} AND {is_kept}", has_type(pattern));
         }
         let is_backfilled = format!("({has_backfilled_type}) AND (published_at = stored_at OR NOT ({was_declared}))");
         let others: Vec<_> = self.except.iter().map(|other| format!(" AND NOT {}", has_type(other))).collect();

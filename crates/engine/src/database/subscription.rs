@@ -13,6 +13,9 @@ use waljet_event::{matches_pattern, patterns_overlap};
 use super::skip::Skip;
 use super::type_range::{Backfill, TypeRange};
 
+/// An event is *recent* if it was committed at most this long before a declaration.
+pub const RECENT_MICROS: i64 = 3_600_000_000;
+
 /// What a consumer has asked for, now and in the past.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subscription {
@@ -29,6 +32,9 @@ pub struct Subscription {
     pub skips: Vec<Skip>,
     /// The runs of `waljet replay` whose copies the consumer receives.
     pub replays: Vec<String>,
+    /// The patterns that other consumers of the database declare or have dropped. Only a dispatcher reads them, and
+    /// only while it decides about earlier events.
+    pub of_others: Vec<String>,
 }
 
 /// A row of `waljet.consumer_type`.
@@ -44,6 +50,9 @@ pub struct TypeState {
     pub backfill: Option<Backfill>,
     /// Whether the dispatcher has yet to look for [`SkippedEvents`].
     pub needs_check: bool,
+    /// Whether the dispatcher may start a backfill by itself: the type has had none, and no operator was asked about
+    /// its earlier events.
+    pub may_backfill: bool,
 }
 
 /// The first events of a type, which were committed shortly before its declaration and were passed over.
@@ -58,6 +67,14 @@ pub struct SkippedEvents {
 /// Reading a subscription from the database. The JSON uses arrays: they are shorter than objects, and a missing value
 /// is an error.
 impl Subscription {
+    /// The expression for the JSON of [`Subscription::of_others`], for declaration `d`. A former type without `since`
+    /// only records that its consumer once read the stream itself.
+    pub const OF_OTHERS: &str = "to_json(ARRAY(
+        SELECT pattern FROM waljet.consumer_type WHERE name <> d.name
+        UNION SELECT former ->> 'pattern' FROM waljet.consumer_declaration other,
+            jsonb_array_elements(other.former_types) former
+        WHERE other.name <> d.name AND former ? 'since' ORDER BY 1))::text";
+
     /// Returns the expression for the JSON of declaration `d`, whose position is `p`. The former types are included if
     /// the SQL condition `with_former_types` holds.
     ///
@@ -74,7 +91,8 @@ impl Subscription {
                 SELECT json_build_array(pattern, {since}, CASE WHEN since IS NOT NULL THEN oldest_transaction END,
                     CASE WHEN since > clock_timestamp() THEN least(counts_after, coalesce(p.done_to, 0))
                         ELSE counts_after END,
-                    {original_since}, unsure_until = since IS TRUE, backfill, needs_check)
+                    {original_since}, unsure_until = since IS TRUE, backfill, needs_check,
+                    (backfill, original_since, skipped, unsure_until) IS NULL)
                 FROM waljet.consumer_type WHERE name = d.name ORDER BY pattern),
                 CASE WHEN {with_former_types} THEN {former_types} ELSE '[]'::jsonb END,
                 {recorded_since}, accepted_gaps, {replays})::text",
@@ -91,13 +109,23 @@ impl Subscription {
         let (rows, former_types, recorded_since, gaps, replays): (Vec<_>, _, _, Vec<_>, _) =
             serde_json::from_str(json)?;
         let mut types = Vec::with_capacity(rows.len());
-        for (pattern, since, oldest_transaction, counts_after, original_since, is_unsure, backfill, needs_check) in rows
-        {
+        for row in rows {
+            let (
+                pattern,
+                since,
+                oldest_transaction,
+                counts_after,
+                original_since,
+                is_unsure,
+                backfill,
+                needs_check,
+                may_backfill,
+            ) = row;
             let range = TypeRange { pattern, since, oldest_transaction, counts_after, ..TypeRange::default() };
-            types.push(TypeState { range, original_since, is_unsure, backfill, needs_check });
+            types.push(TypeState { range, original_since, is_unsure, backfill, needs_check, may_backfill });
         }
         let skips = Skip::among(&gaps);
-        Ok(Self { subjects: Vec::new(), types, former_types, recorded_since, skips, replays })
+        Ok(Self { types, former_types, recorded_since, skips, replays, ..Self::default() })
     }
 }
 
@@ -172,6 +200,18 @@ impl Subscription {
         }
     }
 
+    /// Returns the events of a declared type from an hour before its start time on, or `None` if no backfill can reach
+    /// an event before that start time.
+    pub fn recent_window(&self, declared: &TypeRange) -> Option<TypeRange> {
+        let since = self.earliest(Some(declared.since?.saturating_sub(RECENT_MICROS)));
+        (since < declared.since).then(|| TypeRange::new(&declared.pattern, since))
+    }
+
+    /// Returns whether another consumer declares this type, or has dropped it. Its handler may then have moved here.
+    pub fn is_shared(&self, kind: &str) -> bool {
+        self.of_others.iter().any(|pattern| matches_pattern(pattern, kind))
+    }
+
     /// Starts the backfill of a type, up to sequence `to`. The type covers all its events from now on, so no other
     /// backfill delivers them again.
     pub fn start_backfill(&mut self, request: &Backfill, to: u64) {
@@ -190,6 +230,7 @@ impl Subscription {
             wanted: TypeRange { since, counts_after: None, ..range.clone() },
             except,
             holds_new_events: request.holds_new_events,
+            is_automatic: request.is_automatic,
             counted_since,
             after: if may_have_events { 0 } else { to },
             to: Some(to),

@@ -56,6 +56,9 @@ pub struct Backfill {
     pub except: Vec<TypeRange>,
     /// Whether new events of the type wait for the backfill, because none of them has been processed yet.
     pub holds_new_events: bool,
+    /// Whether the dispatcher has requested it, for a type that is new. New events then wait however long it takes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_automatic: bool,
     /// The time from which the type applied before the backfill started. Older events after the backfill's last
     /// sequence wait for the backfill.
     pub counted_since: Option<i64>,

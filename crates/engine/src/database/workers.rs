@@ -19,10 +19,11 @@ use crate::sql::{Connection, SqlError};
 /// An SQL condition: the database's clock was set back after type `t` was declared, and this is not yet recorded.
 const IS_DECLARED_IN_FUTURE: &str = "t.name = c.name AND t.since > clock_timestamp() AND t.counts_after IS NULL";
 
-/// An SQL condition: the owner needs the former types, because it has yet to notice a drop, to finish a backfill, or to
-/// check whether a new type has missed events.
-const NEEDS_FORMER_TYPES: &str = r#"d.former_types @> '[{"noticed": null}]'
-    OR EXISTS (SELECT FROM waljet.consumer_type WHERE name = d.name AND (backfill IS NOT NULL OR needs_check))"#;
+/// An SQL condition: the owner needs the former types, because it has yet to notice a drop, to finish a backfill, to
+/// check whether a new type has missed events, or to tell backfilled events from others.
+const NEEDS_FORMER_TYPES: &str = r#"d.former_types @> '[{"noticed": null}]' OR EXISTS (
+    SELECT FROM waljet.consumer_type
+    WHERE name = d.name AND (backfill IS NOT NULL OR needs_check OR original_since IS NOT NULL))"#;
 
 /// What workers have declared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,11 +92,14 @@ impl OwnerToken {
     pub(crate) async fn prepare_declaration(self, db: &mut dyn Connection) -> Result<(), SqlError> {
         let Self { consumer, epoch } = self;
         let subscription = Subscription::expression(|_| true, NEEDS_FORMER_TYPES);
+        let of_others = Subscription::OF_OTHERS;
         let statement = format!(
             "PREPARE declaration AS SELECT {subscription}, d.attempts,
                 json_build_object(
                     'paused_types', d.paused_types, 'resumes', d.resumes, 'resumed_type', d.resumed_type)::text,
-                coalesce(s.gap, ''), EXISTS (SELECT FROM waljet.consumer_type t WHERE {IS_DECLARED_IN_FUTURE})::text
+                coalesce(s.gap, ''), EXISTS (SELECT FROM waljet.consumer_type t WHERE {IS_DECLARED_IN_FUTURE})::text,
+                CASE WHEN EXISTS (SELECT FROM waljet.consumer_type WHERE name = d.name AND needs_check)
+                    THEN {of_others} ELSE '[]' END
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 JOIN waljet.consumer_position p ON p.consumer = c.id
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
@@ -109,7 +113,8 @@ impl OwnerToken {
     pub(crate) async fn declaration(self, db: &mut dyn Connection) -> Result<Option<Declaration>, SqlError> {
         let consumer = self.consumer;
         let Some(row) = db.rows("EXECUTE declaration", &[]).await?.pop() else { return Ok(None) };
-        // The columns are: the subscription, `attempts`, the pauses, the gap, and `IS_DECLARED_IN_FUTURE`.
+        // The columns are: the subscription, `attempts`, the pauses, the gap, `IS_DECLARED_IN_FUTURE`, and the types
+        // of the other consumers.
         let was_clock_set_back: bool = row.get(4)?;
         if was_clock_set_back {
             // Make the type cover all events after the current position. This must be stored: once the clock reaches
@@ -121,7 +126,9 @@ impl OwnerToken {
             );
             db.rows(&statement, &[]).await?;
         }
-        let subscription = Arc::new(Subscription::decode(row.text(0).unwrap_or_default()).map_err(SqlError::of)?);
+        let own = Subscription::decode(row.text(0).unwrap_or_default()).map_err(SqlError::of)?;
+        let of_others = serde_json::from_str(row.text(5).unwrap_or_default()).map_err(SqlError::of)?;
+        let subscription = Arc::new(Subscription { of_others, ..own });
         let pauses = serde_json::from_str(&row.get::<String>(2)?).map_err(SqlError::of)?;
         let gap = Some(row.get::<String>(3)?).filter(|gap| !gap.is_empty());
         Ok(Some(Declaration { subscription, attempts: row.get(1)?, pauses, gap, moved_keys: Vec::new() }))

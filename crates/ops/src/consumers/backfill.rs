@@ -114,6 +114,10 @@ impl Consumers {
                 // A request is not stored if its pattern still has an unfinished backfill.
                 let stored_count = location.tables.request_backfills(name, &requests).await?;
                 if stored_count < requests.len() && event_count > 0 {
+                    // The dispatcher may have requested these very events during the count, so count again.
+                    if subscription.backfills().next().is_none() {
+                        return self.backfill(request, effect, reporter).await;
+                    }
                     let what = format!("an earlier backfill of {pattern:?} for consumer {name:?} is not finished");
                     return Err(halt(CONSUMER_IN_USE, what)
                         .hint(hint!("wait for it to finish with {}, then repeat the command", command("wait")))

@@ -8,7 +8,7 @@
 
 use waljet_dispatch::backfill::repair_command;
 use waljet_dispatch::store::LateType;
-use waljet_dispatch::{Backfill, not_served_hint};
+use waljet_dispatch::{Backfill, PAUSED_WITHOUT_START, not_served_hint, start_hint};
 use waljet_event::matches_pattern;
 use waljet_fault::Remedy::{CatchUp, Init, StartDispatcher};
 use waljet_fault::hint::command;
@@ -98,6 +98,10 @@ fn stop_cause(consumer: &ConsumerState) -> Option<WaitCause> {
                 )
             };
             return Some(WaitCause::problem(Stuck, "gap", format!("{what} [{code}]"), hint));
+        }
+        (Some(WorkersState { awaits_start: true, .. }), _) => {
+            let what = format!("it {PAUSED_WITHOUT_START}");
+            return Some(WaitCause::problem(Stuck, "no start", what, start_hint(&consumer.name)));
         }
         // Only a dispatcher counts the workers, so `workers: None` means that no dispatcher serves the consumer.
         (Some(WorkersState { workers: None, named_stream: Some(stream), lacks_stream, is_in_copy, .. }), _) => {
@@ -213,6 +217,13 @@ fn late_type_cause(consumer: &str, late: &LateType, workers: &WorkersState) -> O
             WaitCause::normal("backfill", format!("the backfill of {pattern} is at message {} of {to}", after.min(to)))
         }
         Some(_) => WaitCause::normal("backfill", format!("the backfill of {pattern} has not started yet")),
+        None if late.is_unchecked && workers.is_search_stalled => {
+            let what = format!("the search for earlier events of {pattern} cannot read the stream");
+            WaitCause::problem(Stuck, "backfill", what, "check the log of the dispatcher, which keeps retrying")
+        }
+        None if late.is_unchecked => {
+            WaitCause::normal("backfill", format!("the dispatcher is searching for earlier events of {pattern}"))
+        }
         None => {
             let what = format!("the first events of {pattern} came before its handler, and were skipped");
             WaitCause::problem(Attention, SKIPPED, what, repair_command(consumer, pattern, late.skipped?))

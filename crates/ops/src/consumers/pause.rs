@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
+use waljet_dispatch::store::{ConsumerTables, DeclarationRow, Pauses};
+use waljet_dispatch::{PAUSED_WITHOUT_START, start_hint};
 use waljet_event::{check_pattern, matches_pattern, patterns_overlap};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_option};
@@ -55,7 +56,7 @@ impl Consumers {
     /// The `caller` is shown with the pause.
     pub fn pause<'a>(&'a self, request: PauseRequest<'a>, caller: Option<&'a Caller>) -> Operation<'a, PauseChange> {
         Box::pin(async move {
-            let (tables, name, paused) = self.validate_pause(request).await?;
+            let (tables, name, Pauses { types: paused, .. }) = self.validate_pause(request).await?;
             let request = PauseRequest { name: &name, ..request };
             let (name, pattern) = (request.name, request.pattern());
             if paused.len() >= MAX_PAUSES && pattern != ALL_TYPES {
@@ -73,7 +74,11 @@ impl Consumers {
     /// Ends all pauses within a pattern, including those requested by handlers, and retries its failed events now.
     pub fn resume<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
         Box::pin(async move {
-            let (tables, name, paused) = self.validate_pause(request).await?;
+            let (tables, name, Pauses { types: paused, awaits_start, .. }) = self.validate_pause(request).await?;
+            if awaits_start {
+                let what = format!("cannot resume the consumer: {name:?} {PAUSED_WITHOUT_START}");
+                return Err(halt(CONSUMER, what).hint(start_hint(&name)).into());
+            }
             let request = PauseRequest { name: &name, ..request };
             let (name, pattern) = (request.name, request.pattern());
             let (ended, others): (Vec<_>, Vec<_>) = paused.iter().partition(|pause| matches_pattern(pattern, pause));
@@ -87,8 +92,8 @@ impl Consumers {
         })
     }
 
-    /// Validates a request. Returns the tables, the consumer's current name, and the currently paused patterns.
-    async fn validate_pause(&self, request: PauseRequest<'_>) -> Result<(ConsumerTables, String, Vec<String>), Fault> {
+    /// Validates a request. Returns the tables, the consumer's current name, and its pauses.
+    async fn validate_pause(&self, request: PauseRequest<'_>) -> Result<(ConsumerTables, String, Pauses), Fault> {
         let (name, pattern) = (request.name, request.pattern());
         if !(1..=MAX_PATTERN_BYTES).contains(&pattern.len()) {
             let what = format!("the type has {} bytes, expected 1 to {MAX_PATTERN_BYTES}", pattern.len());
@@ -116,7 +121,7 @@ impl Consumers {
                 halt(CONSUMER, what).hint("specify one of these types, or omit the type for the whole consumer")
             );
         }
-        Ok((tables, current_name, pauses.types))
+        Ok((tables, current_name, pauses))
     }
 }
 

@@ -92,6 +92,9 @@ pub struct WorkersState {
     /// For those of `paused_types` that were paused over HTTP: by whom, when and why.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub pause_notes: BTreeMap<String, String>,
+    /// Whether the dispatcher has paused the new consumer until its workers choose a start.
+    #[serde(skip)]
+    pub(crate) awaits_start: bool,
     /// The stream that the workers or an operator have specified.
     pub named_stream: Option<String>,
     /// If set, only this role and its members may run workers for the consumer.
@@ -126,7 +129,10 @@ pub struct WorkersState {
 }
 
 impl From<DeclarationRow> for WorkersState {
-    fn from(DeclarationRow { types, late_types, crew, pauses, settings, is_in_copy, .. }: DeclarationRow) -> Self {
+    fn from(row: DeclarationRow) -> Self {
+        let DeclarationRow { types, mut late_types, crew, pauses, settings, is_in_copy, is_just_declared, .. } = row;
+        // Only an owner checks a type, and a consumer without workers may never get one.
+        late_types.retain(|late| !late.is_unchecked || late.backfill.is_some() || crew.is_some() || is_just_declared);
         let Settings { stream, rival_stream, bound_role } = settings;
         let report = crew.as_ref().and_then(report_of).unwrap_or_default();
         let (workers, unserved_types) = crew.map(|crew| (crew.workers, crew.unserved_types)).unzip();
@@ -139,6 +145,7 @@ impl From<DeclarationRow> for WorkersState {
             fair: report.fair,
             paused_types: pauses.types,
             pause_notes: pauses.notes,
+            awaits_start: pauses.awaits_start,
             named_stream: stream,
             bound_role,
             rival_stream,
@@ -184,9 +191,12 @@ impl ConsumerState {
         self.of_workers.as_ref()?.unprocessed.as_ref()
     }
 
-    /// Returns whether the consumer has an unfinished backfill.
+    /// Returns whether the consumer has an unfinished backfill, or may be about to get one.
     pub(crate) fn has_backfill(&self) -> bool {
-        self.of_workers.iter().flat_map(|workers| &workers.late_types).any(|late| late.backfill.is_some())
+        self.of_workers
+            .iter()
+            .flat_map(|workers| &workers.late_types)
+            .any(|late| late.backfill.is_some() || late.is_unchecked)
     }
 }
 

@@ -205,8 +205,17 @@ pub fn watcher_grants() -> Vec<Grant> {
         all.table(own(table), &["SELECT"]);
     }
     let of_events = ["consumer", "dead", "attempts", "stored_at", "published_at", "is_postponed", "event_type"];
-    let of_declarations =
-        ["name", "declared_at", "accepted_gaps", "paused_types", "pause_notes", "resumes", "stream", "bound_role"];
+    let of_declarations = [
+        "name",
+        "declared_at",
+        "accepted_gaps",
+        "paused_types",
+        "pause_notes",
+        "start_check",
+        "resumes",
+        "stream",
+        "bound_role",
+    ];
     for (table, columns) in [("_event", &of_events[..]), ("_declaration", &of_declarations)] {
         columns.iter().for_each(|name| all.add(GrantObject::Column(own(table), (*name).to_owned()), &["SELECT"]));
     }

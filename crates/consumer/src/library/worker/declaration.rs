@@ -23,29 +23,20 @@ pub(crate) struct Declarer {
     pub(crate) types: Vec<String>,
     /// The subset of `types` that also gets earlier events.
     pub(crate) first_types: Vec<String>,
-    pub(crate) only_new: bool,
-    /// The patterns of the handlers for which old events deserve a warning.
-    pub(crate) warned_types: Vec<String>,
+    /// `first` or `new`, or the empty text if the service has not chosen.
+    pub(crate) start: &'static str,
     pub(crate) attempts: u32,
     pub(crate) stream: Option<String>,
 }
 
-/// The result of a worker's first declaration.
-pub(super) struct Declared {
-    /// Where the worker sends its requests.
-    pub(super) subject: String,
-    /// Whether the database did not know the consumer. It is found out only if there are `warned_types`.
-    pub(super) is_new: bool,
-}
-
 impl Declarer {
     /// Declares the consumer at the worker's start. It waits for a database that is unavailable, but fails at a
-    /// configuration error, so that a deployment shows it.
-    pub(super) async fn declare_first(&self) -> Result<Declared, Fault> {
+    /// configuration error, so that a deployment shows it. Returns the subject for requests.
+    pub(super) async fn declare_first(&self) -> Result<String, Fault> {
         let mut has_warned = false;
         loop {
-            let error = match self.declare_and_compare().await {
-                Ok(declared) => return Ok(declared),
+            let error = match self.add_consumer(CLAIM_TIMEOUT).await {
+                Ok(subject) => return Ok(subject),
                 Err(error) => error,
             };
             if let Some(hint) = configuration_hint(&error) {
@@ -56,35 +47,26 @@ impl Declarer {
         }
     }
 
-    /// Declares the consumer, and finds out whether it is new. For that, a dry run is rolled back first. An existing
-    /// consumer gets the same subject from both calls, and a new one gets two different ones.
-    async fn declare_and_compare(&self) -> Result<Declared, SqlError> {
-        let dry_run =
-            if self.warned_types.is_empty() { None } else { Some(self.add_consumer("ROLLBACK", CLAIM_TIMEOUT).await?) };
-        let subject = self.add_consumer("COMMIT", CLAIM_TIMEOUT).await?;
-        Ok(Declared { is_new: dry_run.is_some_and(|dry_run| dry_run != subject), subject })
-    }
-
     /// Declares the consumer again, and returns the subject for requests.
     pub(super) async fn declare(self, time_limit: Duration) -> Result<String, SqlError> {
-        self.add_consumer("COMMIT", time_limit).await
+        self.add_consumer(time_limit).await
     }
 
-    /// Calls `waljet.add_consumer` in a transaction that ends with the statement `end`. Returns the subject.
-    async fn add_consumer(&self, end: &str, time_limit: Duration) -> Result<String, SqlError> {
-        let start = if self.only_new { "new" } else { "first" };
+    /// Calls `waljet.add_consumer`, and returns the subject.
+    async fn add_consumer(&self, time_limit: Duration) -> Result<String, SqlError> {
         let attempts = self.attempts.min(i32::MAX as u32);
         let parameters = [
             self.name.clone(),
             json!(self.types).to_string(),
-            start.to_owned(),
+            self.start.to_owned(),
             attempts.to_string(),
             json!(self.stream).to_string(),
             json!(self.first_types).to_string(),
         ];
-        let statement = "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3,
+        let statement = "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)),
+            coalesce(nullif($3::text, ''), set_config('waljet.default_start', 'first', true)),
             $4::integer, $5::json #>> '{}', ARRAY(SELECT json_array_elements_text($6::json)))";
-        let response = timeout(time_limit, self.transact(statement, &parameters, end)).await;
+        let response = timeout(time_limit, self.transact(statement, &parameters)).await;
         let Ok(row) = response else {
             // The connection hangs, as after a failover, so the idle ones probably do too.
             self.pool.close_idle();
@@ -93,13 +75,13 @@ impl Declarer {
         row?.get(0)
     }
 
-    /// Runs a statement in a transaction that ends with `end`, and returns its first row.
-    pub(super) async fn transact(&self, statement: &str, parameters: &[String], end: &str) -> Result<Row, SqlError> {
+    /// Runs a statement in a transaction, and returns its first row.
+    async fn transact(&self, statement: &str, parameters: &[String]) -> Result<Row, SqlError> {
         let mut connection = self.pool.dedicated().await?;
         // Outside of a transaction, a pooler may give the steps of one statement to different sessions.
         connection.rows("BEGIN", &[]).await?;
         let rows = connection.rows(statement, parameters).await?;
-        connection.rows(end, &[]).await?;
+        connection.rows("COMMIT", &[]).await?;
         rows.into_iter().next().ok_or_else(SqlError::unexpected)
     }
 

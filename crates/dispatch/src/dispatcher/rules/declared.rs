@@ -10,6 +10,7 @@
 //! while they have no handler), and the skips (events that an operator discards).
 
 mod backfills;
+mod checks;
 mod shelf;
 mod skips;
 mod type_filter;
@@ -212,6 +213,7 @@ impl<M> DeclarationState<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backfill::EarlierEvent;
     use waljet_engine::database::{Backfill, TypeRange, TypeState};
     use waljet_engine::rules::{Arrived, Opened, Position, Retries, SchedulerLimits, Time};
 
@@ -260,6 +262,34 @@ mod tests {
         assert!(declared.begin_refresh(&lanes, 1, false));
         declared.finish_refresh(&mut lanes, types(&["order.*", "user.*"]), START);
         assert_eq!((lanes.done_to().sequence, lanes.ready_lanes()), (0, 1));
+    }
+
+    /// The relay is behind, so the first event of `user.*` arrives after the check of that type. It and a newer event
+    /// wait for another check, which is not repeated.
+    #[test]
+    fn an_event_that_the_check_has_missed_is_not_passed_over_without_another_one() {
+        let declaration = |needs_check| {
+            let mut subscription = Subscription::of_types(["order.*"]);
+            subscription.types.push(TypeState { needs_check, may_backfill: true, ..TypeState::new("user.*", Some(2)) });
+            Declaration { subscription: subscription.into(), ..Declaration::default() }
+        };
+        let mut lanes = KeyedScheduler::new(Opened::default(), SchedulerLimits::new(usize::MAX, Retries::default()));
+        let mut declared = DeclarationState::new(&mut lanes, &declaration(false));
+        declared.note_worker(&[]);
+        for EarlierEvent { arrived, time } in [1, 2].map(|at| EarlierEvent::of_kind("user.created", at)) {
+            declared.type_filter.read(&mut lanes, arrived, time);
+        }
+        // Returns the position, the lanes with events, and whether another check is requested.
+        let mut refresh = |needs_check| {
+            declared.begin_refresh(&lanes, 1, true);
+            declared.finish_refresh(&mut lanes, declaration(needs_check), START);
+            let is_repeated = matches!(declared.next_change(&lanes, 0), Some(CoverageChange::CheckAgain(_)));
+            (lanes.done_to().sequence, lanes.ready_lanes(), is_repeated)
+        };
+        assert_eq!(
+            [false, true, false, false].map(&mut refresh),
+            [(0, 0, true), (0, 0, false), (0, 0, false), (1, 1, false)]
+        );
     }
 
     /// Event 1 is filtered out. Then its type appears, with a start time before the event. The backfill has to search

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use waljet_engine::database::{
-    Backfill, BackfilledRows, CoverageChange, Declaration, SHELVED, Skip, Subscription, TypeRange, TypeState,
+    Backfill, BackfilledRows, CheckedType, CoverageChange, Declaration, SHELVED, Skip, Subscription, TypeRange,
+    TypeState,
 };
 use waljet_engine::rules::{EventLocation, RetryRecord};
 use waljet_event::matches_pattern;
@@ -32,6 +33,14 @@ impl SimDatabase {
         if let Err(index) = types.binary_search_by(|state| state.range.pattern.as_str().cmp(pattern)) {
             let backfill = starts_at_first.then(|| Backfill { holds_new_events: true, ..request(pattern, None) });
             types.insert(index, TypeState { backfill, ..TypeState::new(pattern, since) });
+        }
+    }
+
+    /// A worker declares a type without a start, and the dispatcher may backfill it.
+    pub(in super::super) fn declare_for_check(&mut self, pattern: &str, since: i64) {
+        if let Err(index) = self.types.binary_search_by(|state| state.range.pattern.as_str().cmp(pattern)) {
+            let state = TypeState { needs_check: true, may_backfill: true, ..TypeState::new(pattern, Some(since)) };
+            self.types.insert(index, state);
         }
     }
 
@@ -69,14 +78,15 @@ impl SimDatabase {
         let ahead = stream.messages.iter().filter(|message| message.position.sequence > self.position.sequence);
         let counts =
             |message: &&SimMessage| message.event.is_some() && own.range.since <= Some(message.position.stored_at);
-        let unread: Vec<_> = ahead.filter(counts).filter(|one| is_among(&rows, one)).map(|one| one.position).collect();
+        let unread: Vec<_> =
+            ahead.filter(counts).filter(|one| is_among(&rows, one, false)).map(|one| one.position).collect();
         // The owner may have these events in memory, so the command fences it off.
         if !unread.is_empty() {
             self.take_over();
         }
         let mut taken_back: BTreeSet<_> =
             unread.iter().filter(|at| !self.done.contains(at)).map(|at| at.sequence).collect();
-        let gone = self.rows.iter().filter(|(_, row)| is_among(&rows, &row.message));
+        let gone = self.rows.iter().filter(|(number, _)| self.is_among(&rows, **number));
         for (number, position) in gone.map(|(number, row)| (*number, row.message.position)).collect::<Vec<_>>() {
             // The statement waits for a handler that has the row. Here, that handler fails.
             self.open.retain(|open| open.location != EventLocation::Stored(number));
@@ -129,9 +139,21 @@ impl SimDatabase {
                     let (key, message, record) = (event.key, event.message, RetryRecord::default());
                     let row = EventRow { key, message, record, due: None, dead: false, reason: None, told: epoch };
                     self.rows.insert(self.last_row, row);
+                    self.backfilled_rows.insert(self.last_row);
                 }
             }
-            CoverageChange::Checked(_) | CoverageChange::CheckAgain(_) => unreachable!("the rules check no types"),
+            CoverageChange::Checked(results) => {
+                for CheckedType { pattern, skipped, backfill } in results {
+                    let own = self.types.iter_mut().find(|own| own.range.pattern == pattern && own.needs_check);
+                    let Some(own) = own else { continue };
+                    own.needs_check = false;
+                    own.may_backfill &= skipped.is_none() && backfill.is_none();
+                    own.backfill = own.backfill.take().or(backfill);
+                }
+            }
+            CoverageChange::CheckAgain(patterns) => {
+                self.types.iter_mut().for_each(|own| own.needs_check |= patterns.contains(&own.range.pattern));
+            }
         }
         self.declaration()
     }
@@ -139,15 +161,15 @@ impl SimDatabase {
     /// Shelves the rows that `rows` selects, and restores all others. Returns the old and new keys of changed rows.
     fn shelve(&mut self, rows: &BackfilledRows) -> Vec<Arc<str>> {
         let is_misplaced = |(number, row): &(&i64, &EventRow)| {
-            row.key.contains(SHELVED) != is_among(rows, &row.message)
+            row.key.contains(SHELVED) != self.is_among(rows, **number)
                 && !self.is_claimed(EventLocation::Stored(**number))
         };
         let mut keys = Vec::new();
         // The statement changes only some rows, in any order.
         for number in self.rows.iter().rev().filter(is_misplaced).take(8).map(|(number, _)| *number).collect::<Vec<_>>()
         {
+            let is_shelved = self.is_among(rows, number);
             let row = self.rows.get_mut(&number).unwrap();
-            let is_shelved = is_among(rows, &row.message);
             let new: Arc<str> = (row.key.replace(SHELVED, "") + if is_shelved { SHELVED } else { "" }).into();
             let old = std::mem::replace(&mut row.key, new.clone());
             self.index.remove(&(old.clone(), number));
@@ -157,13 +179,25 @@ impl SimDatabase {
         }
         keys
     }
+
+    fn is_among(&self, rows: &BackfilledRows, number: i64) -> bool {
+        is_among(rows, &self.rows[&number].message, self.backfilled_rows.contains(&number))
+    }
 }
 
 /// Returns whether a message is one of the backfilled events that `rows` selects.
-fn is_among(rows: &BackfilledRows, SimMessage { kind, position, .. }: &SimMessage) -> bool {
-    let was_declared = |(pattern, at): &(String, i64)| matches_pattern(pattern, kind) && position.stored_at >= *at;
+fn is_among(rows: &BackfilledRows, SimMessage { kind, position, .. }: &SimMessage, is_from_search: bool) -> bool {
+    let at = position.stored_at;
+    let was_declared = |(pattern, since): &(String, i64)| matches_pattern(pattern, kind) && at >= *since;
+    let was_covered = |former: &TypeRange| {
+        matches_pattern(&former.pattern, kind)
+            && former.since <= Some(at)
+            && former.noticed.is_none_or(|(noticed_at, _)| at <= noticed_at)
+            && !former.taken_back.contains(&position.sequence)
+    };
     rows.types.iter().any(|pattern| matches_pattern(pattern, kind))
         && !rows.declared.iter().any(was_declared)
+        && (is_from_search || !rows.former.iter().any(was_covered))
         && !rows.except.iter().any(|pattern| matches_pattern(pattern, kind))
 }
 

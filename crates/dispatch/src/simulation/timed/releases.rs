@@ -1,4 +1,4 @@
-//! Tests a release that is rolled back in the middle of its backfill, and then deployed again.
+//! Tests releases with a backfill that are rolled back, and then deployed again.
 
 use super::{TimedService, handler, ms, options, seconds};
 
@@ -55,4 +55,27 @@ fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
             assert_eq!(payments.map(|(_, number)| *number).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
         }
     }
+}
+
+/// A payment waits for its handler. A release replaces its type with a wider pattern and is rolled back, and the type
+/// is dropped. The payment was never backfilled, so the next order still has to wait for it.
+#[test]
+fn an_event_that_waited_under_a_dropped_type_blocks_its_aggregate_while_a_pattern_covers_it() {
+    let mut service = TimedService::new(&options(&[handler("order")]), |_| (ms(10), None));
+    service.database.types.clear();
+    ["order", "paid"].iter().for_each(|pattern| service.database.declare(pattern, None, false));
+    service.advance(seconds(2));
+    service.publish("paid", None, 0..1);
+    service.until(|service| service.database.stored() == 1);
+    service.stream.clock += 1;
+    service.database.declare("p*", Some(service.stream.clock), true);
+    service.advance(seconds(10));
+    service.database.drop_type("paid", &service.stream);
+    service.advance(seconds(10));
+    service.publish("order", None, 0..1);
+    service.advance(seconds(20));
+
+    service.start_worker(8, &options(&[handler("order"), handler("p*")]));
+    service.until(|service| service.database.effects.len() == 2);
+    assert_eq!(service.database.effects, [(0, 1), (0, 2)]);
 }

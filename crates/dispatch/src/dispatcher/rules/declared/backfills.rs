@@ -9,6 +9,9 @@
 //!    the events that wait in the database, in the same transaction that stores the backfill's progress. Older events
 //!    after the boundary wait behind a barrier until the backfill ends, which preserves their order.
 //!
+//! A type that waits for its [check](super::checks) already has a boundary and a barrier, because the check may end in
+//! a request.
+//!
 //! The *owner* is the process that dispatches the consumer's events, and its *position* is the sequence up to which all
 //! events are processed or stored in the database. The *type filter* is where events from the stream are filtered out,
 //! and where a *barrier* holds them back. `lanes`, the keyed scheduler, has the events in memory, in one queue per
@@ -23,6 +26,7 @@ use waljet_engine::database::{Backfill, CoverageChange, Subscription};
 use waljet_engine::rules::KeyedScheduler;
 
 use super::super::clock::{Clock, Tick};
+use super::checks::Checks;
 use super::type_filter::{BackfillBarrier, TypeFilter};
 use crate::backfill::BackfillBatch;
 
@@ -31,7 +35,8 @@ use crate::backfill::BackfillBatch;
 const MAX_AGGREGATES: usize = 200;
 /// After this many ticks, events that keep the position from reaching the boundary are moved into the database.
 const POSITION_WAIT_TICKS: Tick = 2;
-/// New events wait for a backfill until it has run for this many ticks, or has delivered this many events.
+/// New events wait for a backfill until it has run for this many ticks, or has delivered this many events. They wait
+/// for the whole of an automatic one.
 const MAX_BARRIER_TICKS: Tick = 30;
 const MAX_BARRIER_EVENTS: usize = 1_000;
 
@@ -41,7 +46,8 @@ pub(crate) struct Backfills<M> {
     subscription: Arc<Subscription>,
     /// The subscription's backfills, cached because they are needed for each event and there can be a thousand types.
     unfinished: Vec<Backfill>,
-    /// The boundaries of the requests, by their patterns.
+    checks: Checks,
+    /// The boundaries of the requests and of the pending checks, by their patterns.
     boundaries: BTreeMap<String, u64>,
     /// For each type added under this owner: the sequence up to which events were filtered without that type. It cannot
     /// be derived from the type's start time, which lies before the commit that made the declaration visible.
@@ -73,6 +79,7 @@ impl<M> Backfills<M> {
         Self {
             subscription: Arc::default(),
             unfinished: Vec::new(),
+            checks: Checks::default(),
             boundaries: BTreeMap::new(),
             known_after: BTreeMap::new(),
             began_at: 0,
@@ -99,6 +106,14 @@ impl<M> Backfills<M> {
         self.batch.is_none() && self.all().any(Backfill::is_searching)
     }
 
+    /// Returns whether the types that need a check should get it now. A check for which no event waits yields to the
+    /// backfills. Any check needs the complete record of dropped types.
+    pub(crate) fn wants_check(&self) -> bool {
+        (self.checks.is_due() || self.unfinished.is_empty())
+            && self.subscription.types.iter().any(|own| own.needs_check)
+            && self.subscription.unnoticed_drops().is_empty()
+    }
+
     /// Accepts a batch that the search has found.
     pub(crate) fn offer(&mut self, batch: BackfillBatch<M>) {
         self.batch = Some(batch);
@@ -119,7 +134,9 @@ impl<M> Backfills<M> {
             self.subscription = new.clone();
             self.last_change_tick = None;
             self.unfinished = new.backfills().cloned().collect();
+            self.checks.follow(new);
         }
+        self.checks.notice_late_events(type_filter, new);
         self.has_blocked_events = type_filter.has_blocked_events();
         self.read_to = lanes.last_read();
         self.to_adopt.extend(self.storing.drain(..));
@@ -130,20 +147,25 @@ impl<M> Backfills<M> {
         self.is_urgent = blocks_reading && self.is_barrier_lifted;
         self.is_barrier_lifted |=
             blocks_reading || tick >= self.began_at + MAX_BARRIER_TICKS || self.delivered > MAX_BARRIER_EVENTS;
-        self.all().filter_map(|backfill| self.barrier_for(backfill)).collect()
+        let until_checked = self.checks.pending().map(|pattern| BackfillBarrier {
+            pattern: pattern.clone(),
+            after: self.boundaries[pattern],
+            before: Some(i64::MAX),
+            includes_unwanted: true,
+        });
+        self.all().filter_map(|backfill| self.barrier_for(backfill)).chain(until_checked).collect()
     }
 
     /// Keeps the boundary of each request that has not started, and sets one for each new request. `filtered_to` is the
     /// sequence of the last event that was filtered out.
     fn update_boundaries(&mut self, subscription: &Subscription, filtered_to: u64, tick: Tick) {
         let old_boundaries = std::mem::take(&mut self.boundaries);
-        for backfill in &self.unfinished {
-            let pattern = &backfill.wanted.pattern;
-            // `to` is the stored boundary, so this backfill has already started.
-            if backfill.to.is_some() {
-                self.known_after.remove(pattern);
-                continue;
-            }
+        // `to` is the stored boundary, so a backfill that has it has already started.
+        let (started, requests): (Vec<_>, Vec<_>) = self.unfinished.iter().partition(|one| one.to.is_some());
+        for backfill in started {
+            self.known_after.remove(&backfill.wanted.pattern);
+        }
+        for pattern in requests.into_iter().map(|request| &request.wanted.pattern).chain(self.checks.pending()) {
             if !old_boundaries.contains_key(pattern) {
                 self.began_at = tick;
                 self.delivered = 0;
@@ -166,8 +188,8 @@ impl<M> Backfills<M> {
     /// It is `i64::MAX` while new events have to wait, too.
     fn barrier_for(&self, backfill: &Backfill) -> Option<BackfillBarrier> {
         let pattern = backfill.wanted.pattern.clone();
-        let before =
-            if backfill.holds_new_events && !self.is_barrier_lifted { Some(i64::MAX) } else { backfill.counted_since };
+        let holds_new_events = backfill.holds_new_events && (backfill.is_automatic || !self.is_barrier_lifted);
+        let before = if holds_new_events { Some(i64::MAX) } else { backfill.counted_since };
         let after = self.boundaries.get(&pattern).copied().or(backfill.to)?;
         Some(BackfillBarrier { pattern, after, before, includes_unwanted: backfill.to.is_none() })
     }
@@ -181,10 +203,15 @@ impl<M> Backfills<M> {
         }
         // A paused type or a failing event could keep the position from ever reaching the boundary. After a short wait,
         // move the waiting events into the database, which lets the position pass them.
-        let is_behind = self.boundaries.values().min().is_some_and(|boundary| lanes.done_to().sequence < *boundary);
+        let is_behind = self.next_boundary().is_some_and(|boundary| lanes.done_to().sequence < *boundary);
         if is_behind && clock.tick >= self.began_at + POSITION_WAIT_TICKS {
             lanes.schedule().spill_stream_lanes(clock.now, usize::MAX);
         }
+    }
+
+    /// Returns the boundary of the requests that start next. They wait for pending checks, which may add requests.
+    fn next_boundary(&self) -> Option<&u64> {
+        self.boundaries.values().min().filter(|_| !self.checks.is_pending())
     }
 
     /// Returns the next database change. The caller then passes in the new declaration.
@@ -194,6 +221,9 @@ impl<M> Backfills<M> {
         unserved: &[String],
         tick: Tick,
     ) -> Option<CoverageChange<M>> {
+        if let Some(change) = self.checks.next_change() {
+            return Some(change);
+        }
         if self.last_change_tick != Some(tick)
             && let Some(change) = self.change_for_drops().or_else(|| self.finish()).or_else(|| self.start(lanes))
         {
@@ -229,7 +259,7 @@ impl<M> Backfills<M> {
     /// Returns the change that starts the backfills whose boundary the position has reached. The types of one release
     /// start together, so that their events keep their order.
     fn start(&self, lanes: &KeyedScheduler<M>) -> Option<CoverageChange<M>> {
-        let boundary = self.boundaries.values().min().filter(|boundary| lanes.done_to().sequence >= **boundary)?;
+        let boundary = self.next_boundary().filter(|boundary| lanes.done_to().sequence >= **boundary)?;
         let mut started = Subscription::clone(&self.subscription);
         for state in &mut started.types {
             state.range.known_after = self.known_after.get(&state.range.pattern).copied();

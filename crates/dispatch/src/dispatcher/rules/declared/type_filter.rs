@@ -14,7 +14,9 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use waljet_engine::database::{CommitTime, EventDisposition, EventFacts, RelativePosition, Subscription, TypeRange};
+use waljet_engine::database::{
+    CommitTime, EventDisposition, EventFacts, RelativePosition, Subscription, TypeRange, TypeState,
+};
 use waljet_engine::rules::{Arrived, KeyedScheduler, Read};
 use waljet_event::matches_pattern;
 
@@ -110,6 +112,20 @@ impl<M> TypeFilter<M> {
     pub(super) fn decided_to(&self, lanes: &KeyedScheduler<M>) -> u64 {
         let waiting = self.held.events.iter().chain(&self.undecided.events);
         waiting.map(|(arrived, _)| arrived.position.sequence.saturating_sub(1)).fold(lanes.last_read(), u64::min)
+    }
+
+    /// Returns the type of each buffered event that an automatic backfill could deliver, with the declared pattern.
+    pub(super) fn recent_unwanted(&self) -> impl Iterator<Item = (&String, &Arc<str>)> {
+        self.held.events.iter().chain(&self.undecided.events).flat_map(move |(arrived, committed)| {
+            let event = EventFacts::of(arrived, *committed, RelativePosition::Ahead);
+            let matching = self.index.matching(event.kind).map(move |index| &self.subscription.types[*index]);
+            let could_deliver = move |own: &&TypeState| {
+                own.may_backfill
+                    && matches!(self.classify(&event), EventDisposition::TooOld(_))
+                    && self.subscription.recent_window(&own.range).is_some_and(|recent| recent.covers(&event))
+            };
+            matching.filter(could_deliver).map(move |own| (&own.range.pattern, &arrived.kind))
+        })
     }
 
     pub(super) fn is_empty(&self) -> bool {
