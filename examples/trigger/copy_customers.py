@@ -11,7 +11,7 @@ import psycopg
 import waljet
 from waljet.psycopg import Database
 
-worker = waljet.Worker("copy", Database(os.environ["DATABASE_URL"]))
+worker = waljet.Worker("copy", Database(os.environ["DATABASE_URL"]), start="first")
 
 
 @worker.on("customer.changed")
