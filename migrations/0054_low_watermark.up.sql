@@ -1,5 +1,5 @@
 -- The checkpoint's low watermark, from which a starting relay reads the stream back, the age of the record of the
--- durable consumers, and the outbox tables that a relay covers.
+-- durable consumers, the outbox tables that a relay covers, and the order of commits for a polling relay.
 
 -- This is repeated, also by roles that may not alter the tables.
 DO $$
@@ -33,7 +33,7 @@ BEGIN
         );
         COMMENT ON TABLE waljet.covered_table IS 'The outbox tables and the patterns of a relay that has several tables.';
         COMMENT ON COLUMN waljet.covered_table.outbox IS 'The OID by which the checkpoint lists the table. It stays after the table was dropped.';
-        COMMENT ON COLUMN waljet.covered_table.state IS 'pattern, covered, former, waiting, or why the rows of a new table may be published: empty, added or returned.';
+        COMMENT ON COLUMN waljet.covered_table.state IS 'pattern, covered, former, lost, waiting, or why the rows of a new table may be published: empty, added or returned.';
         COMMENT ON COLUMN waljet.covered_table.not_before IS 'A new table is read once the checkpoint has passed its excluded rows, which end here.';
         COMMENT ON COLUMN waljet.covered_table.searched_at IS 'The last search for a pattern, or the one before a waiting table was found. Older rows need a decision.';
         COMMENT ON COLUMN waljet.covered_table.searched_xid IS 'The first transaction that had not ended before that search.';
@@ -75,6 +75,73 @@ BEGIN
             AND CASE WHEN a.grantee <> 0 THEN NOT has_column_privilege(a.grantee, c.oid, 'system_id', 'SELECT') END
     LOOP
         EXECUTE format('GRANT SELECT (slot, system_id) ON waljet.checkpoint TO %s', reader);
+    END LOOP;
+END
+$$;
+
+-- A deferred trigger runs while its transaction still has all row locks, so the number that it draws orders the
+-- transactions that lock the same row. The trigger is not on the outbox, which could then not be altered or dropped in
+-- a transaction that has inserted a row. Nothing here reads a row, so serializable transactions get no new conflicts.
+DO $$
+DECLARE
+    statement text;
+BEGIN
+    IF to_regclass('waljet.commit_order') IS NOT NULL OR to_regclass('waljet.round') IS NULL THEN RETURN; END IF;
+
+    CREATE SEQUENCE waljet.commit_number;
+    CREATE TABLE waljet.commit_order (
+        xid    xid8 NOT NULL,
+        outbox oid  NOT NULL,
+        number bigint,
+        PRIMARY KEY (xid, outbox)
+    );
+    COMMENT ON TABLE waljet.commit_order IS 'The transactions that have inserted into a polled table, until every polling relay has passed them.';
+    COMMENT ON COLUMN waljet.commit_order.number IS 'Drawn at the commit. A transaction that has waited for another has a higher one.';
+    ALTER TABLE waljet.commit_order DISABLE ROW LEVEL SECURITY;
+
+CREATE FUNCTION waljet.number_commit() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+    noted text;
+BEGIN
+    IF TG_RELID = 'waljet.commit_order'::regclass THEN
+        INSERT INTO waljet.commit_order VALUES (NEW.xid, NEW.outbox, nextval('waljet.commit_number'))
+        ON CONFLICT (xid, outbox) DO UPDATE SET number = EXCLUDED.number;
+        -- SET CONSTRAINTS may have run this before the commit. A further insert then asks for a new number.
+        noted := set_config('waljet.noted', '', true);
+        RETURN NEW;
+    END IF;
+    FOR attempt IN 1..2 LOOP
+        -- With this setting, the trigger of the outbox table skips the further rows.
+        noted := set_config('waljet.noted', coalesce(pg_partition_root(TG_RELID)::oid, TG_RELID)::text, true);
+        INSERT INTO waljet.commit_order AS own VALUES (pg_current_xact_id(), noted::oid)
+        ON CONFLICT (xid, outbox) DO UPDATE SET number = NULL WHERE own.number IS NOT NULL;
+        EXIT WHEN current_setting('waljet.noted') = noted;
+        -- The transaction has made all constraints immediate.
+        SET CONSTRAINTS waljet.number_commit DEFERRED;
+    END LOOP;
+    RETURN NEW;
+END
+$body$;
+
+    GRANT EXECUTE ON FUNCTION waljet.number_commit() TO PUBLIC;
+    CREATE CONSTRAINT TRIGGER number_commit AFTER INSERT OR UPDATE ON waljet.commit_order DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.number IS NULL) EXECUTE FUNCTION waljet.number_commit();
+
+    -- The roles that poll may use the table. The owner of a schema may replace its tables, and so choose the code that
+    -- the function runs. If a role with more privileges has created these objects, they go to the owner of the schema.
+    FOR statement IN
+        SELECT format('GRANT SELECT, DELETE ON waljet.commit_order TO %s',
+            CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END)
+        FROM pg_class c, aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+        WHERE c.oid = to_regclass('waljet.round') AND a.privilege_type = 'DELETE' AND pg_get_userbyid(a.grantee) <> current_user
+        UNION ALL
+        SELECT format('ALTER %s OWNER TO %I', object, heir.rolname)
+        FROM unnest('{TABLE waljet.commit_order, TABLE waljet.commit_number, FUNCTION waljet.number_commit}'::text[]) object,
+            pg_namespace n JOIN pg_roles heir ON heir.oid = n.nspowner
+        WHERE n.nspname = 'waljet' AND NOT heir.rolsuper AND pg_has_role(heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
     END LOOP;
 END
 $$;

@@ -10,6 +10,8 @@ CREATE SCHEMA IF NOT EXISTS waljet;
 
 -- ==== Tables ====
 
+CREATE SEQUENCE waljet.commit_number;
+
 -- The stored checkpoint, one row for each slot. The relay writes it before it confirms a position to the server. So a
 -- slot that is past the checkpoint was moved, or dropped and created again, by somebody else. There is at most one
 -- write for each `checkpoint.interval`, and none while nothing happens.
@@ -296,12 +298,21 @@ CREATE TABLE waljet.covered_table (
 );
 COMMENT ON TABLE waljet.covered_table IS 'The outbox tables and the patterns of a relay that has several tables.';
 COMMENT ON COLUMN waljet.covered_table.outbox IS 'The OID by which the checkpoint lists the table. It stays after the table was dropped.';
-COMMENT ON COLUMN waljet.covered_table.state IS 'pattern, covered, former, waiting, or why the rows of a new table may be published: empty, added or returned.';
+COMMENT ON COLUMN waljet.covered_table.state IS 'pattern, covered, former, lost, waiting, or why the rows of a new table may be published: empty, added or returned.';
 COMMENT ON COLUMN waljet.covered_table.not_before IS 'A new table is read once the checkpoint has passed its excluded rows, which end here.';
 COMMENT ON COLUMN waljet.covered_table.searched_at IS 'The last search for a pattern, or the one before a waiting table was found. Older rows need a decision.';
 COMMENT ON COLUMN waljet.covered_table.searched_xid IS 'The first transaction that had not ended before that search.';
 COMMENT ON COLUMN waljet.covered_table.id_name IS 'For a table that has matched a pattern: the name in front of its numeric ids. No other table gets it.';
 COMMENT ON COLUMN waljet.covered_table.key_scope IS 'For such a table: what sets its ordering keys apart. NULL if it was configured by name before.';
+
+CREATE TABLE waljet.commit_order (
+    xid    xid8   NOT NULL,
+    outbox oid    NOT NULL,
+    number bigint,
+    PRIMARY KEY (xid, outbox)
+);
+COMMENT ON TABLE waljet.commit_order IS 'The transactions that have inserted into a polled table, until every polling relay has passed them.';
+COMMENT ON COLUMN waljet.commit_order.number IS 'Drawn at the commit. A transaction that has waited for another has a higher one.';
 
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
@@ -317,6 +328,7 @@ ALTER TABLE waljet.store_lease DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.takeover DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.earlier_rows DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.covered_table DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.commit_order DISABLE ROW LEVEL SECURITY;
 
 -- ==== Functions ====
 
@@ -475,11 +487,67 @@ BEGIN
 END
 $$;
 
+CREATE OR REPLACE FUNCTION waljet.number_commit() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    noted text;
+BEGIN
+    IF TG_RELID = 'waljet.commit_order'::regclass THEN
+        INSERT INTO waljet.commit_order VALUES (NEW.xid, NEW.outbox, nextval('waljet.commit_number'))
+        ON CONFLICT (xid, outbox) DO UPDATE SET number = EXCLUDED.number;
+        -- SET CONSTRAINTS may have run this before the commit. A further insert then asks for a new number.
+        noted := set_config('waljet.noted', '', true);
+        RETURN NEW;
+    END IF;
+    FOR attempt IN 1..2 LOOP
+        -- With this setting, the trigger of the outbox table skips the further rows.
+        noted := set_config('waljet.noted', coalesce(pg_partition_root(TG_RELID)::oid, TG_RELID)::text, true);
+        INSERT INTO waljet.commit_order AS own VALUES (pg_current_xact_id(), noted::oid)
+        ON CONFLICT (xid, outbox) DO UPDATE SET number = NULL WHERE own.number IS NOT NULL;
+        EXIT WHEN current_setting('waljet.noted') = noted;
+        -- The transaction has made all constraints immediate.
+        SET CONSTRAINTS waljet.number_commit DEFERRED;
+    END LOOP;
+    RETURN NEW;
+END
+$$;
+
 -- Each part of schema waljet states its version in a function like this one. Unlike a row, it is part of a dump of the
 -- schema alone, logical replication does not copy it, and every role can read it in the catalogue without running it.
 CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
     LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.7.0' $$;
 
+-- ==== Triggers ====
+
+CREATE CONSTRAINT TRIGGER number_commit AFTER INSERT OR UPDATE ON waljet.commit_order DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.number IS NULL) EXECUTE FUNCTION waljet.number_commit();
+
 -- ==== Privileges ====
 
 GRANT EXECUTE ON FUNCTION waljet.absences(text, text) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.number_commit() TO PUBLIC;
+
+-- ==== Owners ====
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
+-- with more privileges has created these objects, they go to the owner of the schema.
+DO $$
+DECLARE
+    names constant name[] := '{commit_number, commit_order, number_commit}';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+              WHERE proname = ANY (names)
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;

@@ -176,6 +176,7 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
         if !has_faults {
             outcome.report.problems.extend(problems_of_slot(&config.relay).await);
             outcome.report.problems.extend(outbox::changed_tables(&config.relay));
+            outcome.report.problems.extend(outbox::dropped_with_rows(&config.relay).await);
             outcome.report.problems.extend(outbox::missing_columns(&config.relay).await);
             add_unsent_rows(&config.relay, &mut outcome.report).await;
         }

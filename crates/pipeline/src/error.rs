@@ -406,7 +406,8 @@ pub const CODES: &[(Code, &str)] = &[
          rows were deleted, their table was replaced or removed from the configuration, or their partition was \
          detached. If a partition was detached, attach it again. Otherwise, run `waljet repair --yes` to publish the \
          rows that still exist, and [rebuild the others](recipes.md#rebuilding-lost-events). If this code is only a \
-         warning, a partition that may have had unread rows was dropped or cannot be read.",
+         warning, a partition that may have had unread rows was dropped or cannot be read. If `waljet status` reports it for \
+         a dropped table, the other tables keep flowing, and its hint shows how to clear the report.",
     ),
     (
         CHECKPOINT_MISSING,

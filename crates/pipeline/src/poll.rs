@@ -7,8 +7,9 @@
 //! ```
 //!
 //! A committed transaction is in exactly one round, however long it took. PostgreSQL ends a transaction before it
-//! releases its locks, so one that waited for another is never in an earlier round. Within a round, the sequence column
-//! gives the order.
+//! releases its locks, so one that waited for another is never in an earlier round. Within a round, a number that each
+//! transaction draws at its commit gives the order, and then the sequence column. If a transaction lacks that number,
+//! the sequence column alone orders the rows of its table in that round.
 //!
 //! Each round is recorded in the database before its events are published, and reaches the pipeline as one transaction.
 //! So a round that is read again has the same events at the same positions, just like the WAL. See

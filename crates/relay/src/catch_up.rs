@@ -94,6 +94,7 @@ pub fn prepare<'a>(
         let owner = Arc::new(Box::pin(RecoveryLock::acquire(&servers.config)).await?);
         let options = RecoveryOptions { compare: owner.compare(servers.compare(options.compare)).await?, ..options };
         let mut servers = servers.owned_by(Arc::clone(&owner), new_slot);
+        servers.changed = Box::pin(owner.changed_tables(&servers.config.source.changes)).await?;
         let recovery = tokio::select! {
             biased;
             fault = owner.lost() => return Err(fault),

@@ -63,14 +63,15 @@ pub fn without_matches(config: &RelayOptions) -> RelayOptions {
 
 fn add_matches(
     config: &mut RelayOptions,
-    Search { tables, began }: Search,
+    Search { tables, earlier_names, began }: Search,
     mut identities: HashMap<TableName, TableIdentity>,
 ) {
     let RelayOptions { source, outbox, assumed, .. } = config;
     let mut matched = HashMap::new();
     for (table, oid) in tables {
         let mut sections = source.patterns.all.iter().zip(&outbox.patterns);
-        let Some((pattern, options)) = sections.find(|(pattern, _)| pattern.table.name.matches(&table)) else {
+        let matching = earlier_names.get(&table).unwrap_or(&table);
+        let Some((pattern, options)) = sections.find(|(pattern, _)| pattern.table.name.matches(matching)) else {
             continue;
         };
         let TableName { schema, name } = table.clone();

@@ -215,7 +215,8 @@ impl State {
         if owner.is_available {
             return Some(format!("{path} SET LOCAL ROLE {};\n{sql}", owner.name));
         }
-        // The relay's only `SECURITY DEFINER` function checks the owners itself.
+        // Of the relay's `SECURITY DEFINER` functions, one checks the owners itself. The other exists only with polling,
+        // which uses the tables in that schema anyway.
         let lends_privileges = sql.contains("SECURITY DEFINER") && self.part.name != RELAY.name;
         (owner.is_superuser || !lends_privileges).then(|| format!("{path}\n{sql}"))
     }

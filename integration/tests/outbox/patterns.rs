@@ -1,6 +1,6 @@
 //! The rules for the tables that match a pattern. `tenants` tests them together, under faults.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use waljet_integration::{LIMIT, fails, good, newest, run_cli, sql_on, until_true};
 use waljet_testbed::Rig;
 
@@ -190,6 +190,109 @@ async fn polling_stops_if_a_table_leaves_its_pattern_with_unpublished_rows() -> 
     configure(&mut rig, &["archive"])?;
     start(&mut rig).await?;
     has(&rig, &[("t_a", &[1, 2])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn polling_reads_a_swapped_table_to_its_end_and_reports_one_that_is_dropped_too_early() -> Result<()> {
+    let mut rig = without_tenants("poll").await?;
+    for tenant in ["t_a", "t_read", "t_unread", "t_stopped"] {
+        create(&rig, tenant).await?;
+    }
+    succeeds(&rig, &["init"]).await?;
+    start(&mut rig).await?;
+    let insert = |tenant: &str, number: u32| {
+        format!(
+            "INSERT INTO {tenant}.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('{tenant}', '1', 'e', '{number}')"
+        )
+    };
+    write(&rig, "t_read", &[1]).await?;
+    has(&rig, &[("t_read", &[1])]).await?;
+    sql_on(&rig, "DROP SCHEMA t_read CASCADE").await?;
+
+    let swap = "ALTER TABLE t_a.outbox RENAME TO old; CREATE TABLE t_a.outbox (LIKE outbox INCLUDING ALL)";
+    sql_on(&rig, &format!("{}; {swap}; {}", insert("t_a", 1), insert("t_a", 2))).await?;
+    has(&rig, &[("t_read", &[1]), ("t_a", &[1])]).await?;
+    succeeds(&rig, &["init"]).await?;
+    has(&rig, &[("t_read", &[1]), ("t_a", &[1, 2])]).await?;
+    until_true(&rig, "SELECT 't_a.old'::regclass <> ALL (tables) FROM waljet.checkpoint").await?;
+    sql_on(&rig, "DROP TABLE t_a.old").await?;
+    status_says(&rig, 0, "").await?;
+    ensure!(!rig.log().contains("\"ERROR\"") && !rig.log().contains("not polled any more"), "{}", rig.log());
+
+    // Under a running relay, while none runs, and while the table waits for `waljet init`.
+    for tenant in ["t_unread", "t_stopped", "t_waiting"] {
+        match tenant {
+            "t_stopped" => drop(rig.relay()?.terminate(LIMIT)?),
+            "t_waiting" => {
+                create(&rig, tenant).await?;
+                until_true(&rig, "EXISTS (SELECT FROM waljet.covered_table WHERE state = 'waiting')").await?;
+            }
+            _ => {}
+        }
+        sql_on(&rig, &format!("{}; DROP SCHEMA {tenant} CASCADE", insert(tenant, 1))).await?;
+        if tenant == "t_stopped" {
+            start(&mut rig).await?;
+        }
+        status_says(&rig, 3, &format!("table {tenant}.outbox (OID ")).await?;
+        let status = run_cli(&rig, &["status"]).await?.out;
+        let clear = status.lines().find_map(|line| line.split_once("clear this report: ")).context(status.clone())?;
+        sql_on(&rig, clear.1).await?;
+        status_says(&rig, 0, "").await?;
+    }
+    write(&rig, "t_a", &[3]).await?;
+    has(&rig, &[("t_read", &[1]), ("t_a", &[1, 2, 3])]).await
+}
+
+/// With many tables, a round queries only those that the trigger has noted, unless a row may have bypassed it.
+#[tokio::test(flavor = "multi_thread")]
+async fn polling_many_tables_finds_the_rows_that_no_trigger_has_noted() -> Result<()> {
+    let mut rig = without_tenants("poll").await?;
+    let tenants =
+        (0..26).map(|n| format!("CREATE SCHEMA t_{n}; CREATE TABLE t_{n}.outbox (LIKE outbox INCLUDING ALL);"));
+    sql_on(&rig, &tenants.collect::<String>()).await?;
+    succeeds(&rig, &["init"]).await?;
+    write(&rig, "t_0", &[0]).await?;
+    sql_on(&rig, "DELETE FROM waljet.commit_order").await?;
+    rig.start_relay()?;
+    events(&rig, 1).await?;
+    let ways = [
+        "INSERT INTO TABLE_ VALUES_",
+        "SET session_replication_role = replica; INSERT INTO TABLE_ VALUES_",
+        "ALTER TABLE TABLE_ DISABLE TRIGGER waljet_commit; INSERT INTO TABLE_ VALUES_;
+         ALTER TABLE TABLE_ ENABLE ALWAYS TRIGGER waljet_commit",
+        "DROP TRIGGER waljet_commit ON TABLE_; INSERT INTO TABLE_ VALUES_",
+        "CREATE TABLE child () INHERITS (TABLE_); INSERT INTO child (seq, aggregate_type, aggregate_id, event_type)
+         VALUES (1, 'order', '1', 'e')",
+    ];
+    for (way, n) in ways.into_iter().zip(1..) {
+        let values = "(aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'e')";
+        sql_on(&rig, &way.replace("TABLE_", &format!("t_{n}.outbox")).replace("VALUES_", values)).await?;
+        events(&rig, n + 1).await.context(way)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_catch_up_for_a_new_polled_table_reads_no_other() -> Result<()> {
+    let mut rig = without_tenants("poll").await?;
+    admit(&rig, "t_a").await?;
+    start(&mut rig).await?;
+    create(&rig, "t_b").await?;
+    write(&rig, "t_b", &[1, 2]).await?;
+    until_passed(&rig, "t_b").await?;
+    rig.relay()?.terminate(LIMIT)?;
+    write(&rig, "t_a", &[1]).await?;
+    write(&rig, "t_b", &[3]).await?;
+    succeeds(&rig, &["init"]).await?;
+    rig.start_relay()?;
+    has(&rig, &[("t_a", &[1]), ("t_b", &[1, 2, 3])]).await?;
+    // Rounds have read the rows that the checkpoint had not passed.
+    let log = rig.log();
+    ensure!(
+        log.lines().any(|line| line.contains("catching up from the table") && line.contains("\"rows\":2")),
+        "{log}"
+    );
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -196,9 +196,16 @@ impl Installation {
             Ok(all) => self.service.check(&all)?,
             Err(exit) => bail!("the relay has ended with {exit}"),
         }
-        // A dropped table is no alarm.
-        let waiting = self.service.tables(State::Waiting);
+        // A dropped table is no alarm, unless it was polled. The operator then clears the report.
+        let (waiting, mut cleared) = (self.service.tables(State::Waiting), "NULL".to_owned());
+        if self.rig.polls() {
+            cleared = format!("'{{{}}}'", self.service.tables(State::Dropped).join(","));
+        }
+        let clear = format!(
+            "DELETE FROM waljet.covered_table WHERE state = 'lost' AND split_part(outbox_name, ' ', 1) = ANY ({cleared}::text[])"
+        );
         wait_for("the status", LIMIT, async || {
+            sql_on(&self.rig, &clear).await?;
             let status = run_cli(&self.rig, &["status"]).await?;
             let names_one = waiting.iter().any(|table| status.out.contains(table));
             let is_right = if waiting.is_empty() { status.code == 0 } else { status.code == 3 && names_one };

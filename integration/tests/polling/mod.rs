@@ -3,6 +3,7 @@
 mod changes;
 mod delivery;
 mod history;
+mod order;
 mod pooler;
 mod sequence;
 mod setup;

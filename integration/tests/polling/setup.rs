@@ -38,6 +38,7 @@ async fn what_a_poller_cannot_see_is_refused_with_a_hint_that_fixes_it() -> Resu
         ("ALTER TABLE outbox ALTER seq SET CACHE 20", "poll-sequence"),
         ("REVOKE SELECT ON outbox FROM relay", "postgres-privilege"),
         ("REVOKE DELETE ON waljet.round FROM relay", "postgres-privilege"),
+        ("REVOKE ALL ON waljet.commit_order FROM relay", "postgres-privilege"),
     ] {
         sql_on(&rig, change).await?;
         run_ends(&mut rig, 3, code).await?;

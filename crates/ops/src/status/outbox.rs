@@ -5,6 +5,7 @@ use tokio::time::timeout;
 use waljet_fault::{Fault, counted};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, DeadLetterState, Scope};
 use waljet_postgres::Unread;
+use waljet_postgres::installation::coverage::lost_tables;
 use waljet_relay::assemble::FaultSummary;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::{RelayOptions, coverage};
@@ -41,6 +42,21 @@ pub(super) fn changed_tables(relay: &RelayOptions) -> Vec<Problem> {
             .hint("a running relay does that by itself, if it was started with this table in its configuration")
     });
     unread.chain(pending).collect()
+}
+
+/// Reports the tables that were dropped before a polling relay had published their rows.
+pub(super) async fn dropped_with_rows(relay: &RelayOptions) -> Vec<Problem> {
+    if !relay.polls() || !coverage::applies(relay) {
+        return Vec::new();
+    }
+    let Ok(Ok(faults)) = timeout(ALL_HOSTS_TIMEOUT, Box::pin(lost_tables(&relay.source))).await else {
+        return Vec::new();
+    };
+    let problem = |Fault { message, code, advice: hint, .. }| {
+        let what = format!("{message} [{code}]");
+        Problem { hint, ..Problem::new(SystemPart::Outbox, "", Condition::Stuck, "table dropped", what) }
+    };
+    faults.into_iter().map(problem).collect()
 }
 
 pub(super) fn failed_clean_up(FaultSummary { code, message, hint, .. }: FaultSummary) -> Problem {

@@ -1,7 +1,7 @@
 //! The polling loop, for a database without a slot. A *round* has the outbox rows that became visible between two MVCC
 //! snapshots. The loop records each round in the database, and sends its rows to the pipeline as one transaction.
 //!
-//! A large round is read in *sections* (ranges of the sequence column), and each section in *pages*. While there are no
+//! A large round is read in *sections* (runs of rows in their order), and each section in *pages*. While there are no
 //! events, the loop backs off.
 
 use std::convert::Infallible;
@@ -140,7 +140,7 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
             read_state.push(SourceChange::Begin { commit_lsn, commit_time: round.at, xid: Xid(0) });
         }
         for &(table, rows) in &round.counts {
-            let range = Range { table, after: &before.snapshot, up_to: &round.snapshot };
+            let range = round.range(table, &before.snapshot);
             if !self.read_table(range, rows, read_state).await? {
                 return Err(self.rows_changed(round, range, rows).await);
             }

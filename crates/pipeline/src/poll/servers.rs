@@ -32,6 +32,8 @@ pub struct Round {
     pub snapshot: String,
     /// The tables with rows in it, in the order of publishing, and the number of these rows.
     pub counts: Vec<(Oid, u64)>,
+    /// The tables whose rows are published [by commit](Range::by_commit).
+    pub by_commit: Vec<Oid>,
 }
 
 impl Round {
@@ -39,6 +41,12 @@ impl Round {
     #[must_use]
     pub fn commit_lsn(&self) -> Lsn {
         Lsn(self.end.0.saturating_sub(1))
+    }
+
+    /// Returns its rows in a table. `after` is the snapshot of the round before.
+    #[must_use]
+    pub fn range<'a>(&'a self, table: Oid, after: &'a str) -> Range<'a> {
+        Range { table, after, up_to: &self.snapshot, by_commit: self.by_commit.contains(&table) }
     }
 }
 
@@ -76,6 +84,9 @@ pub trait LeaseStore: Send + Sync + 'static {
 
     /// Lets another relay take the lease at once.
     fn release(&self) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Removes the rounds after a position, none of whose events may have been sent. Does nothing if the lease was lost.
+    fn withdraw(&self, after: Lsn) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Moves the checkpoint to the end and the snapshot of a round, and removes the rounds up to there. Does nothing if
     /// there is no such round, a gap is stored, or the lease was lost.
@@ -116,13 +127,16 @@ pub struct Range<'a> {
     pub after: &'a str,
     /// The rows are visible in this snapshot.
     pub up_to: &'a str,
+    /// Whether the rows are ordered by their transaction's commit number first, and only then by the sequence column.
+    pub by_commit: bool,
 }
 
 /// A part of a [`Range`] that can be read and sorted without the rest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Section {
-    /// The values of the sequence column.
-    pub sequences: RangeInclusive<i64>,
+    /// The commit number and the sequence value of its first and its last row. Unless the range is ordered by commit,
+    /// the commit number is 0.
+    pub places: RangeInclusive<(i64, i64)>,
     /// The transactions of its rows are among these.
     pub xids: RangeInclusive<u64>,
     /// The number of its rows.
@@ -142,7 +156,7 @@ pub struct Wanted<'a> {
     pub bytes: usize,
 }
 
-/// Rows in the order of their sequence column. The order is the same at each reading.
+/// Rows in the order of their range. The order is the same at each reading.
 #[derive(Debug, Default)]
 pub struct RowPage {
     /// The layout of the rows; `None` if the table is not an outbox table.
@@ -171,7 +185,7 @@ pub trait Tables: Send + Sync + 'static {
         when: RoundRecording,
     ) -> impl Future<Output = Result<Option<Round>, Fault>> + Send;
 
-    /// Divides a range into sections of at most `width` sequence values, in their order.
+    /// Divides a range into sections of about `width` rows at most, in their order.
     fn sections(&self, range: Range<'_>, width: u64) -> impl Future<Output = Result<Vec<Section>, Fault>> + Send;
 
     /// Reads rows. No transaction stays open between two calls.

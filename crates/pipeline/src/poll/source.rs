@@ -18,7 +18,7 @@ use waljet_fault::Fault;
 
 use super::reader::{PollOptions, RoundReader};
 use super::servers::{LeaseClaim, LeaseStore, StreamStateReader, Tables, keep_lease};
-use crate::{ChangeSource, Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume};
+use crate::{ChangeSource, Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume, SourceChange};
 
 /// How long a relay that ends tries to release its lease.
 const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,6 +35,8 @@ pub struct PollSource<D, S> {
     epoch: Option<u64>,
     /// The end of the last round that this source knows.
     ends: watch::Sender<Lsn>,
+    /// The end of the last round that has reached the pipeline, or that another relay may have read.
+    shared: Lsn,
     connection: Option<PollConnection>,
 }
 
@@ -51,7 +53,7 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> PollSource<D, S> {
     #[must_use]
     pub fn new(database: Arc<D>, stream: S, options: PollOptions) -> Self {
         let ends = watch::Sender::new(Lsn::ZERO);
-        Self { database, stream, options, accept_gap: false, epoch: None, ends, connection: None }
+        Self { database, stream, options, accept_gap: false, epoch: None, ends, shared: Lsn::ZERO, connection: None }
     }
 
     /// Lets the first connection continue despite a gap (events may be missing from the stream).
@@ -105,7 +107,8 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D
         claim.check_round_is_recorded(resume.map_or(Lsn::ZERO, |resume| resume.confirmed.lsn))?;
         let handed_over = self.epoch.replace(claim.epoch).is_some_and(|epoch| epoch != claim.epoch);
         self.accept_gap = false;
-        self.ends.send_replace(claim.rounds.last().unwrap_or(&first).end);
+        self.shared = claim.rounds.last().unwrap_or(&first).end;
+        self.ends.send_replace(self.shared);
         let identity = Identity { handed_over, ..claim.identity() };
         let (frames, pages) = mpsc::channel(1);
         let (database, ends) = (Arc::clone(&self.database), self.ends.clone());
@@ -129,6 +132,13 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D
                 return Ok(frame);
             }
             let Some(page) = connection.pages.recv().await else { break };
+            match page.first() {
+                Some(Frame::Keepalive { wal_end }) => self.shared = self.shared.max(*wal_end),
+                Some(Frame::Change { change: SourceChange::Begin { commit_lsn, .. }, .. }) => {
+                    self.shared = self.shared.max(Lsn(commit_lsn.0 + 1));
+                }
+                _ => {}
+            }
             connection.frames = page.into_iter();
         }
         match connection.task.join_next().await {
@@ -159,8 +169,16 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D
     fn report(&mut self, _: Lsn) {}
 
     async fn close(&mut self, _: Option<Confirmed>) -> Result<(), Fault> {
-        self.connection = None;
-        if !matches!(timeout(LEASE_RELEASE_TIMEOUT, self.database.release()).await, Ok(Ok(()))) {
+        let was_reading = self.connection.take().is_some();
+        let release = async {
+            // A round that was only read ahead would bind the next relay to its tables and to its order. That relay may
+            // have other tables, or be of a release that does not know the order by commit.
+            if was_reading {
+                self.database.withdraw(self.shared).await.ok();
+            }
+            self.database.release().await
+        };
+        if !matches!(timeout(LEASE_RELEASE_TIMEOUT, release).await, Ok(Ok(()))) {
             debug!("the lease was not released; it will expire");
         }
         Ok(())

@@ -56,7 +56,8 @@ impl LeaseClaim {
     /// Represents the checkpoint as a round that precedes all others. Fails if polling cannot continue from it.
     pub(super) fn first(&self) -> Result<Round, Fault> {
         let snapshot = check_polling(&self.checkpoint, self.history)?.to_owned();
-        Ok(Round { end: self.checkpoint.confirmed.lsn, at: self.checkpoint.at, snapshot, counts: Vec::new() })
+        let (end, at) = (self.checkpoint.confirmed.lsn, self.checkpoint.at);
+        Ok(Round { end, at, snapshot, counts: Vec::new(), by_commit: Vec::new() })
     }
 
     /// Checks that the database still knows the round that ended here. Otherwise its rows would be published again.
@@ -124,7 +125,8 @@ fn next_xid(snapshot: &str) -> Option<u64> {
 async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Result<(), Fault> {
     let mut counts = Vec::new();
     for &(table, _) in &round.counts {
-        let sections = tables.sections(Range { table, after, up_to: &round.snapshot }, u32::MAX.into()).await?;
+        let range = Range { by_commit: false, ..round.range(table, after) };
+        let sections = tables.sections(range, u32::MAX.into()).await?;
         counts.push((table, sections.iter().map(|section| section.rows).sum()));
     }
     counts.retain(|(_, rows)| *rows > 0);

@@ -120,7 +120,12 @@ impl Installation {
             let life = if random.u8(..3) == 0 { random.u64(1..400) } else { random.u64(400..8_000) };
             let (mut writers, until) = (JoinSet::new(), Instant::now() + Duration::from_secs(60));
             for _ in 0..if random.u8(..5) == 0 { 0 } else { 4 } {
-                writers.spawn(writers::write(Arc::clone(&self.world.server), until, random.fork()));
+                writers.spawn(writers::write(
+                    Arc::clone(&self.world.server),
+                    writers::Locking::First,
+                    until,
+                    random.fork(),
+                ));
             }
             // Services write before waljet starts.
             sleep(Duration::from_millis(random.u64(0..1_500))).await;

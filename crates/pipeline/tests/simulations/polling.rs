@@ -200,7 +200,12 @@ async fn run(seed: u64) -> ([PollingViolations; 4], usize) {
         world.broker.too_large((0..3).map(|_| format!("event-{}", random.u8(..))));
     }
     for _ in 0..6 {
-        database_tasks.spawn(writers::write(Arc::clone(&world.server), world.until, random.fork()));
+        database_tasks.spawn(writers::write(
+            Arc::clone(&world.server),
+            writers::Locking::AnyTime,
+            world.until,
+            random.fork(),
+        ));
     }
     database_tasks.spawn(writers::crash(Arc::clone(&world.server), world.until, random.fork()));
     let mut recipes = Recipes::default();

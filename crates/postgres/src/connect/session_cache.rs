@@ -51,6 +51,8 @@ impl SessionCache {
         sql.push_str(settings);
         for &statement in statements {
             match self.statements.get(statement) {
+                // It cannot be prepared.
+                _ if statement.starts_with("DO ") => sql.extend([statement, ";"]),
                 Some(Some(number)) => sql.push_str(&format!("EXECUTE w{number:x};")),
                 Some(None) => {
                     // Forget the statement until the request has succeeded. A failed request may or may not have

@@ -25,6 +25,7 @@
 mod copies;
 mod explain;
 mod identities;
+mod lost;
 mod records;
 mod removed;
 mod switch;
@@ -38,6 +39,9 @@ use waljet_pipeline::error::OUTBOX_RENAMED;
 pub use self::copies::reject_copies;
 pub use self::explain::explain;
 pub use self::identities::identities;
+use self::lost::NAME_WITH_OID;
+pub use self::lost::lost_tables;
+pub(crate) use self::lost::{log_lost, record_lost_sql};
 pub(crate) use self::records::TABLE;
 use self::records::{CONTEXT, COVERED, FORMER, PATTERN, PENDING, Record, Stored, WAITING, as_owner, mark_sql, upsert};
 pub use self::removed::{DeletedRows, dropped_too_early};
@@ -78,6 +82,8 @@ pub struct Coverage {
     obsolete: Vec<String>,
     /// The records that become [`FORMER`], each with the OID that it keeps.
     former: Vec<(Record, u32)>,
+    /// The tables that were dropped before a polling relay began to read them.
+    never_read: Vec<String>,
     /// The fingerprint in the checkpoint, and the same without the dropped tables.
     fingerprints: Option<(String, String)>,
     /// Whether the mark has to be created or dropped.
@@ -188,6 +194,10 @@ impl Coverage {
         let is_obsolete = |record: &&Record| {
             gone.contains(&record.oid) || listed.contains(&record.oid) && configured.contains(&record.oid)
         };
+        let is_unread =
+            |record: &&&Record| gone.contains(&record.oid) && record.state != COVERED && record.state != FORMER;
+        let never_read = forgotten.iter().filter(is_unread).filter(|record| !listed.contains(&record.oid));
+        coverage.never_read = never_read.filter(|_| source.polled.is_some()).map(|one| one.oid.to_string()).collect();
         let (former, forgotten): (Vec<&Record>, Vec<_>) = forgotten.into_iter().partition(|one| one.identity.is_some());
         let kept_oid = |record: &Record| if gone.contains(&record.oid) { 0 } else { record.oid };
         coverage.former = former.iter().map(|record| ((*record).clone(), kept_oid(record))).collect();
@@ -294,10 +304,16 @@ impl Coverage {
     /// The role may not write the records, or any fault of the connection.
     pub async fn store(&self, source: &SourceOptions) -> Result<(), Fault> {
         let (slot, mut statements) = (quote_literal(&source.slot), Vec::new());
+        if !self.never_read.is_empty() {
+            let oids = format!("SELECT unnest('{{{}}}'::oid[])", self.never_read.join(","));
+            let control = source.connect.acquire().await?;
+            log_lost(&source.slot, as_owner(&control, &record_lost_sql(&source.slot, &oids)).await?.as_deref())?;
+            control.keep_open();
+        }
         for (Record { name, oid, .. }, kept_oid) in &self.former {
             statements.push(format!(
                 "UPDATE waljet.{TABLE} SET state = '{FORMER}', outbox = {kept_oid}, \
-                   outbox_name = concat(id_name, ' until ', clock_timestamp()) \
+                   outbox_name = concat({NAME_WITH_OID}, ' until ', clock_timestamp()) \
                  WHERE slot = {slot} AND outbox_name = {} AND outbox = {oid} RETURNING NULL",
                 quote_literal(name)
             ));

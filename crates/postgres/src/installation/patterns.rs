@@ -4,6 +4,10 @@
 //! records a recent search for each pattern. A table that cannot be read yet keeps the search before its discovery in
 //! its own record, so that it is judged in the same way however long it waits.
 
+mod swapped;
+
+use std::collections::HashMap;
+
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
@@ -53,6 +57,8 @@ impl Moment {
 pub struct Search {
     /// The matching tables, in the order of their OIDs, which a rename does not change.
     pub tables: Vec<(TableName, Oid)>,
+    /// For a table that is only read to its end after a rename, the name under which it has matched.
+    pub earlier_names: HashMap<TableName, TableName>,
     /// When it began.
     pub began: Moment,
 }
@@ -60,7 +66,8 @@ pub struct Search {
 impl Search {
     /// Returns a result with these tables, whose OIDs are unknown.
     pub fn assuming<'a>(tables: impl Iterator<Item = &'a TableName>) -> Self {
-        Self { tables: tables.map(|table| (table.clone(), Oid(0))).collect(), began: Moment::default() }
+        let tables = tables.map(|table| (table.clone(), Oid(0))).collect();
+        Self { tables, earlier_names: HashMap::new(), began: Moment::default() }
     }
 }
 
@@ -92,9 +99,10 @@ pub fn search(source: &SourceOptions) -> BoxFuture<'_, Result<Search, Fault>> {
         let sql = "SELECT to_json(now()) #>> '{}' AS at, pg_snapshot_xmin(pg_current_snapshot()) AS xid";
         let row = control.row(CONTEXT, sql).await?;
         let began = Moment { at: text(&row, "at").to_owned(), xid: parsed(&row, "xid")? };
-        let tables = find_for(&control, source).await?;
+        let mut search = Search { tables: find_for(&control, source).await?, earlier_names: HashMap::new(), began };
+        swapped::add(&control, source, &mut search).await?;
         control.keep_open();
-        Ok(Search { tables, began })
+        Ok(search)
     })
 }
 

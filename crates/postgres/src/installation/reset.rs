@@ -22,9 +22,10 @@ const CONTEXT: &str = "remove the events";
 const RESET_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The tables that are emptied. `TRUNCATE` would wait for each open transaction that has only read one of them.
-const EMPTIED: [&str; 16] = [
+const EMPTIED: [&str; 17] = [
     "timer",
     "round",
+    "commit_order",
     "journal",
     "journal_page",
     "takeover",

@@ -21,6 +21,7 @@ use crate::error::{PRIVILEGE, ROLE_MISSING};
 use crate::installation::{coverage, earlier_rows};
 use crate::options::TableName;
 use crate::setup::init_lock::acquire_init_lock;
+use crate::setup::polling::commit_order;
 use crate::setup::polling::objects::ROUND_TABLE;
 use crate::setup::provision::ProvisionOptions;
 use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
@@ -97,6 +98,7 @@ pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Gran
     }
     if options.polled.is_some() {
         all.table(own(ROUND_TABLE), &["SELECT", "INSERT", "DELETE"]);
+        all.table(own(commit_order::TABLE), &["SELECT", "DELETE"]);
     }
     if options.dead_letters {
         for suffix in ["", "_payload", "_relay"] {

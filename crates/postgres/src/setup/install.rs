@@ -164,6 +164,25 @@ pub(super) async fn install<F: Future<Output = Result<(), Fault>>>(
     }
 }
 
+/// Runs a statement that locks a table of the service, with the short waits of a migration.
+pub(super) async fn change_table_in_use(control: &ControlConnection, context: &str, sql: &str) -> Result<(), Fault> {
+    let mut retries = 0;
+    loop {
+        match control.rows(context, &format!("{SHORT_LOCK_TIMEOUT} {sql}")).await {
+            Err(fault) if LOCK_SQLSTATES.iter().any(|state| ServerError::has_sqlstate(&fault, state)) => {
+                if retries == RETRIES {
+                    return Err(
+                        fault.hint("an open transaction uses the table; run the command again when it has ended")
+                    );
+                }
+                sleep(RETRY_DELAY).await;
+                retries += 1;
+            }
+            done => return done.map(drop),
+        }
+    }
+}
+
 /// Applies the missing migrations in the open transaction.
 async fn migrate(control: &ControlConnection, part: Part, what: &str) -> Result<StepResult, Fault> {
     // A consumer changes the schema, too, when it starts.

@@ -5,6 +5,7 @@
 //! rows are all published. A row that is deleted before it is polled is lost, so this module also revokes the right to
 //! delete from the outbox.
 
+pub(crate) mod commit_order;
 pub(crate) mod conditions;
 pub(crate) mod objects;
 mod sequence;
@@ -32,10 +33,14 @@ pub(crate) fn on_standby() -> Fault {
     Fault::new(STANDBY, what).hint("connect to the primary")
 }
 
-/// Explains a server error that means that the relay's own tables are missing (SQLSTATE for an undefined table, schema
-/// or column), or that the role lacks privileges on them.
+/// Returns whether a server error is about an undefined table, schema or column.
+pub(crate) fn is_undefined(fault: &Fault) -> bool {
+    ["42P01", "3F000", "42703"].iter().any(|state| ServerError::has_sqlstate(fault, state))
+}
+
+/// Explains a server error that means that the relay's own tables are missing, or that the role lacks privileges on them.
 pub(crate) fn explain_own_tables(fault: Fault, role: &str) -> Fault {
-    if ["42P01", "3F000", "42703"].iter().any(|state| ServerError::has_sqlstate(&fault, state)) {
+    if is_undefined(&fault) {
         let what = "the tables waljet.checkpoint and waljet.round are not set up for polling";
         return Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init).cause(fault);
     }
@@ -47,7 +52,7 @@ fn own_grants(role: &str) -> String {
     let role = quote_ident(role);
     format!(
         "GRANT USAGE ON SCHEMA waljet TO {role}; GRANT SELECT, INSERT, UPDATE ON waljet.checkpoint TO {role}; \
-         GRANT SELECT, INSERT, DELETE ON waljet.round TO {role};"
+         GRANT SELECT, INSERT, DELETE ON waljet.round TO {role}; GRANT SELECT, DELETE ON waljet.commit_order TO {role};"
     )
 }
 
@@ -57,15 +62,15 @@ pub(crate) async fn check_own(control: &ControlConnection, options: &SourceOptio
     let sql = format!(
         // Naming `owner` and `waljet.round` makes the query fail if either is missing or may not be read.
         "SELECT EXISTS (SELECT owner FROM waljet.checkpoint WHERE slot = {0}) AS started, \
-         (SELECT 1 FROM waljet.round LIMIT 0), \
+         (SELECT 1 FROM waljet.round, waljet.commit_order LIMIT 0), \
          has_table_privilege('waljet.checkpoint', 'UPDATE') AND has_table_privilege('waljet.round', 'INSERT') \
-         AND has_table_privilege('waljet.round', 'DELETE') AS granted, \
+         AND has_table_privilege('waljet.round', 'DELETE') AND has_table_privilege('waljet.commit_order', 'DELETE') AS granted, \
          EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {0} AND database = current_database()) AS has_slot",
         quote_literal(name)
     );
     let row = control.row("read the rounds", &sql).await.map_err(|fault| explain_own_tables(fault, role))?;
     if !flag(&row, "granted") {
-        let what = format!("role {role:?} may not write waljet.checkpoint and waljet.round");
+        let what = format!("role {role:?} may not write waljet.checkpoint, waljet.round and waljet.commit_order");
         return Err(Fault::new(PRIVILEGE, what).hint(own_grants(role)));
     }
     if !flag(&row, "started") {

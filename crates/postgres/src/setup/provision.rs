@@ -365,6 +365,9 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)
             if let StepKind::Table(index) = step.kind { Some(options.tables[index].name.clone()) } else { None };
         each(&StepResult { what: step.what, outcome, table });
     }
+    if options.polled.is_none() && !options.tables_only {
+        Box::pin(super::polling::commit_order::drop_triggers(&control, &source)).await?;
+    }
     Ok(())
 }
 

@@ -5,6 +5,8 @@
 //! Each request is one transaction and leaves nothing in the session, so all of it works through a pooler in
 //! transaction mode.
 
+mod by_commit;
+mod counts;
 mod coverage;
 mod database;
 mod detached;

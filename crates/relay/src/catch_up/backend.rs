@@ -31,11 +31,11 @@ use waljet_postgres::sql::quote_ident;
 use waljet_postgres::time_zone::value_at;
 use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{
-    AgeColumns, Failover, Pending, ReplaySource, SlotLifetime, SlotState, TableName, TableOptions, TableRows,
-    TableSource, are_same_tables, unchanged_tables,
+    AgeColumns, Failover, Pending, PolledTable, ReplaySource, SlotLifetime, SlotState, TableName, TableOptions,
+    TableRows, TableSource, are_same_tables, unchanged_tables,
 };
 
-use super::owner::RecoveryLock;
+use super::owner::{ChangedTables, RecoveryLock};
 use crate::{CheckpointStore, RelayOptions, coverage, journal};
 
 /// How a catch-up creates its slot.
@@ -70,8 +70,13 @@ pub(super) struct RecoveryServers<Lock = Arc<RecoveryLock>> {
     pub(super) stream_before: Option<StreamBefore>,
     /// For each table, an SQL condition that selects the rows that may be missing events. `None` selects all rows.
     pub(super) filters: Vec<Option<String>>,
-    /// For each table, whether the slot has all its events, so that its rows are not read. Empty if there is none.
+    /// For each table, whether the slot or later rounds have all its events, so that its rows are not read. Empty if there
+    /// is none.
     in_slot: Vec<bool>,
+    /// What a polling relay reads if only its tables have changed.
+    pub(super) changed: Option<ChangedTables>,
+    /// The snapshot at which the catch-up ends, if that is not its own.
+    up_to: Option<String>,
     /// For each table, the columns that show the age of a row.
     pub(super) ages: Vec<AgeColumns>,
     /// The state of the relay's slot at the last `read_server`. `None` if it does not exist, or with polling.
@@ -152,6 +157,8 @@ impl RecoveryServers<()> {
             stream_before,
             filters,
             in_slot: Vec::new(),
+            changed: None,
+            up_to: None,
             ages,
             slot: None,
             source: None,
@@ -174,6 +181,8 @@ impl RecoveryServers<()> {
             stream_before,
             filters,
             in_slot,
+            changed: None,
+            up_to: None,
             ages,
             slot,
             source,
@@ -285,6 +294,19 @@ impl RecoveryBackend for RecoveryServers {
     }
 
     fn leave_out_unchanged_tables(&mut self, before: &str, now: &str) {
+        if let Some(ChangedTables { up_to, tables }) = self.changed.take() {
+            let polled = self.config.source.polled.as_deref().unwrap_or_default();
+            // A catch-up needs some table.
+            let is_read =
+                |(index, table): (usize, &PolledTable)| tables.contains(&table.name) || tables.is_empty() && index == 0;
+            self.in_slot = polled.iter().enumerate().map(|table| !is_read(table)).collect();
+            let conditions: Vec<_> = polled.iter().map(|table| Some(table.is_before(&up_to))).collect();
+            self.narrow(conditions);
+            self.up_to = Some(up_to);
+        }
+        if self.config.polls() {
+            return;
+        }
         let unchanged = unchanged_tables(before, now);
         if unchanged.contains(&false) {
             self.in_slot = unchanged;
@@ -335,13 +357,16 @@ impl RecoveryBackend for RecoveryServers {
         let slot =
             if kept { SlotLifetime::Temporary } else { SlotLifetime::Kept(self.config.source.slot.clone(), failover) };
         let options = TableOptions { connect: self.config.source.connect.clone(), slot, tables, wait };
-        let (source, snapshot) = match &*self.owner {
+        let (source, mut snapshot) = match &*self.owner {
             RecoveryLock::Slot(lock, _) => TableSource::create(options, lock).await?,
             RecoveryLock::Poll(leased) => {
                 TableSource::without_slot(&options.connect, &options.tables, &leased.database, self.owner.server())
                     .await?
             }
         };
+        if let Some(up_to) = &self.up_to {
+            snapshot.visible.snapshot.clone_from(up_to);
+        }
         self.source = Some(source);
         if !kept && !self.config.polls() {
             self.dropped = coverage::give_up_dropped(&self.config).await?;

@@ -2,12 +2,15 @@
 //! the owner, runs a catch-up (publishing missing events from the table) or a refill (restoring messages that NATS has
 //! lost). The owner also writes its checkpoint, the record of its position, through this type.
 
+use std::collections::HashSet;
+
 use waljet_fault::Fault;
+use waljet_pipeline::diagnosis::Cause;
 use waljet_pipeline::poll::{LeaseClaim, LeaseStore, Tables, keep_lease};
 use waljet_pipeline::restore::catch_up::Compare;
 use waljet_pipeline::{Checkpoint, Checkpoints, Identity, Replace};
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::{CatchUpLock, PolledDatabase, SharedControlConnection};
+use waljet_postgres::{CatchUpLock, Pending, PolledDatabase, SharedControlConnection, TableChanges, TableName};
 
 use crate::RelayOptions;
 use crate::checkpoint::RelayCheckpointStore;
@@ -26,6 +29,14 @@ pub(crate) struct Leased {
     server: Identity,
     /// What the database held when the lease was taken, including the checkpoint.
     claim: LeaseClaim,
+}
+
+/// The part of the tables that a polling relay's catch-up has to read if only its tables have changed.
+pub(super) struct ChangedTables {
+    /// The snapshot at which the catch-up ends. Later rounds read the rows that it does not show.
+    pub(super) up_to: String,
+    /// The new tables, and those with unconfirmed rows in that snapshot.
+    pub(super) tables: HashSet<TableName>,
 }
 
 impl RecoveryLock {
@@ -55,6 +66,24 @@ impl RecoveryLock {
     pub(super) async fn compare(&self, wanted: Compare) -> Result<Compare, Fault> {
         let (Self::Poll(leased), Compare::Unconfirmed) = (self, wanted) else { return Ok(wanted) };
         Ok(if leased.database.is_covered_by(&leased.claim.checkpoint).await? { wanted } else { Compare::Uncovered })
+    }
+
+    /// Returns what a polling relay has to read if it has no other gap than that of added or dropped tables.
+    pub(super) async fn changed_tables(&self, changes: &TableChanges) -> Result<Option<ChangedTables>, Fault> {
+        let Self::Poll(leased) = self else { return Ok(None) };
+        let LeaseClaim { checkpoint, rounds, snapshot: now, .. } = &leased.claim;
+        let (Some(confirmed), Some(gap)) = (&checkpoint.visible, &checkpoint.gap) else { return Ok(None) };
+        let up_to = match gap.cause() {
+            Cause::PublicationChanged if changes.pending.iter().all(|(_, why)| *why == Pending::Empty) => {
+                rounds.last().map_or(&confirmed.snapshot, |last| &last.snapshot)
+            }
+            // The rounds must not read what an operator has excluded, or what an earlier catch-up has published.
+            Cause::PublicationChanged | Cause::UnfinishedCatchUp { keeps_slot: true, .. } => now,
+            _ => return Ok(None),
+        };
+        let unconfirmed = leased.database.tables_with_rows_between(&confirmed.snapshot, up_to).await?;
+        let tables = changes.pending.iter().map(|(table, _)| table.clone()).chain(unconfirmed).collect();
+        Ok(Some(ChangedTables { up_to: up_to.clone(), tables }))
     }
 
     /// Returns the identity of the server.

@@ -157,12 +157,13 @@ impl Definitions {
         text
     }
 
-    /// Only a part with a `SECURITY DEFINER` function has to change the owners of its objects. That of the relay checks
-    /// the owners itself.
+    /// Only a part with a `SECURITY DEFINER` function has to change the owners of its objects. Of the relay's two such
+    /// functions, `absences` checks the owners itself.
     fn owners(&self) -> String {
-        if self.part == "relay"
-            || !self.functions.iter().any(|function| function.definition.code.contains("SECURITY DEFINER"))
-        {
+        if self.part == "relay" {
+            return OWNERS.replace("NAMES", "commit_number, commit_order, number_commit");
+        }
+        if !self.functions.iter().any(|function| function.definition.code.contains("SECURITY DEFINER")) {
             return String::new();
         }
         let objects = self.sequences.iter().chain(&self.functions).chain(&self.views).map(|object| &object.name);
@@ -206,16 +207,25 @@ fn without(words: &str, definition: &Piece) -> Piece {
     Piece { code: definition.code.replacen(words, "", count), ..definition.clone() }
 }
 
-/// Returns the lines of a `DO` block that create or change a table. The rest of a block passes the privileges and
+/// Returns the lines of a `DO` block that create or change an object. The rest of a block passes the privileges and
 /// owners of an older database on to new objects, and a new database has none to pass on.
 fn plain_statements(block: &str) -> String {
-    let mut is_in_table = false;
-    let is_plain = |line: &&str| {
-        let is_of_table = is_in_table || line.starts_with("CREATE TABLE ");
-        is_in_table = is_of_table && *line != ");";
-        is_of_table || ["CREATE INDEX ", "ALTER TABLE ", "COMMENT ON "].iter().any(|start| line.starts_with(start))
-    };
-    block.lines().map(str::trim).filter(is_plain).collect::<Vec<_>>().join("\n")
+    const OF_ONE_LINE: [&str; 6] =
+        ["CREATE INDEX ", "ALTER TABLE ", "COMMENT ON ", "CREATE SEQUENCE ", "CREATE CONSTRAINT ", "GRANT EXECUTE "];
+    let (mut is_in_table, mut is_in_function, mut plain) = (false, false, Vec::new());
+    for (line, code) in block.lines().map(|line| (line, line.trim())) {
+        // The body of a function keeps its blanks.
+        if is_in_function || line.starts_with("CREATE FUNCTION ") {
+            is_in_function = line != "$body$;";
+            plain.push(line);
+        } else if is_in_table || code.starts_with("CREATE TABLE ") {
+            is_in_table = code != ");";
+            plain.push(code);
+        } else if OF_ONE_LINE.iter().any(|start| code.starts_with(start)) {
+            plain.push(code);
+        }
+    }
+    plain.join("\n").replace("$body$", "$$")
 }
 
 fn without_types(name: &str) -> &str {

@@ -187,9 +187,12 @@ impl Service {
             // As `waljet init --print` shows it.
             format!(
                 "CREATE INDEX outbox_waljet_poll ON {schema}.outbox (xid, seq);
+                 CREATE TRIGGER waljet_commit BEFORE INSERT ON {schema}.outbox FOR EACH ROW
+                     WHEN (current_setting('waljet.noted', true) IS DISTINCT FROM '{schema}.outbox'::regclass::oid::text)
+                     EXECUTE FUNCTION waljet.number_commit();
                  CREATE TRIGGER waljet_xid BEFORE INSERT ON {schema}.outbox FOR EACH ROW
                      WHEN (NEW.xid IS DISTINCT FROM pg_current_xact_id()) EXECUTE FUNCTION waljet.correct_xid('xid');
-                 ALTER TABLE {schema}.outbox ENABLE ALWAYS TRIGGER waljet_xid"
+                 ALTER TABLE {schema}.outbox ENABLE ALWAYS TRIGGER waljet_xid, ENABLE ALWAYS TRIGGER waljet_commit"
             )
         } else {
             format!("ALTER PUBLICATION waljet ADD TABLE {schema}.outbox")

@@ -172,11 +172,12 @@ impl InitialState {
     }
 
     /// Returns the stored and the present fingerprint if nothing else has happened. The slot then has all events of the
-    /// tables for which the publication is the same.
+    /// tables for which the publication is the same. A polling relay can leave the new rows of all tables to its rounds.
     fn only_change_of_publication(&self, catch_up: &TableCatchUp) -> Option<(&str, &str)> {
-        let stored =
-            self.stored.as_ref().filter(|stored| stored.gap.is_none() || stored.has_gap(Cause::PublicationChanged))?;
-        let is_intact = catch_up.kept.is_some() && catch_up.history == DatabaseHistory::Whole && !self.went_back();
+        let stored = self.stored.as_ref()?;
+        let has_slot_all = (stored.gap.is_none() || stored.has_gap(Cause::PublicationChanged))
+            && catch_up.history == DatabaseHistory::Whole;
+        let is_intact = self.continues(catch_up) && (catch_up.kept.is_none() || has_slot_all) && !self.went_back();
         let fingerprints = stored.publication.as_deref().zip(self.server_state.server.publication.as_deref());
         fingerprints.filter(|_| is_intact && !self.has_moved() && self.options.compare == Compare::Unconfirmed)
     }

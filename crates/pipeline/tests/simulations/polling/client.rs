@@ -132,6 +132,10 @@ impl LeaseStore for Client {
         self.write(|own| own.owner = None).await.map(drop)
     }
 
+    async fn withdraw(&self, after: Lsn) -> Result<(), Fault> {
+        self.write(|own| own.rounds.retain(|round| round.end <= after)).await.map(drop)
+    }
+
     async fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> Result<(), Fault> {
         let now = self.server.lock().unwrap().now();
         let confirmed = self.write(|own| {
@@ -160,7 +164,13 @@ fn rows<'a>(server: &'a PostgresModel, range: Range<'_>) -> Vec<&'a OutboxRow> {
     let mut rows = server.between(&PgSnapshot::parse(range.after), &PgSnapshot::parse(range.up_to));
     // A row from a dump may have an id that this cluster only reaches later.
     rows.retain(|row| !row.deleted && row.xid <= row.xmin);
+    rows.sort_by_key(|row| place(row, range));
     rows
+}
+
+/// The end of a commit in the WAL stands for its number.
+fn place(row: &OutboxRow, range: Range<'_>) -> (i64, i64) {
+    (if range.by_commit { row.commit_end as i64 } else { 0 }, row.seq)
 }
 
 pub(crate) fn layout() -> TableLayout {
@@ -194,7 +204,8 @@ impl Tables for Client {
                 return Err(failed("the round is not the next one"));
             }
             let snapshot = server.snapshot().to_string();
-            let found = rows(server, Range { table: OUTBOX, after: &after.snapshot, up_to: &snapshot }).len() as u64;
+            let new = rows(server, Range { table: OUTBOX, after: &after.snapshot, up_to: &snapshot, by_commit: true });
+            let (found, by_commit) = (new.len() as u64, !new.is_sorted_by_key(|row| row.seq));
             if found == 0 && when == RoundRecording::WithRows {
                 return Ok(None);
             }
@@ -204,6 +215,7 @@ impl Tables for Client {
                 at: Timestamp(own.random.i64(0..1 << 50)),
                 snapshot,
                 counts,
+                by_commit: Vec::from_iter(by_commit.then_some(OUTBOX)),
             });
             server.write();
             Ok(own.rounds.last().cloned())
@@ -214,8 +226,8 @@ impl Tables for Client {
     async fn sections(&self, range: Range<'_>, width: u64) -> Result<Vec<Section>, Fault> {
         let section = |rows: &[&OutboxRow]| {
             let xids = || rows.iter().map(|row| row.xid);
-            let sequences = rows[0].seq..=rows[rows.len() - 1].seq;
-            Section { sequences, xids: xids().min().unwrap()..=xids().max().unwrap(), rows: rows.len() as u64 }
+            let places = place(rows[0], range)..=place(rows[rows.len() - 1], range);
+            Section { places, xids: xids().min().unwrap()..=xids().max().unwrap(), rows: rows.len() as u64 }
         };
         let together = |one: &&OutboxRow, other: &&OutboxRow| one.seq as u64 / width == other.seq as u64 / width;
         self.request(|server, _| Ok(rows(server, range).chunk_by(together).map(section).collect())).await
@@ -225,7 +237,7 @@ impl Tables for Client {
         self.request(|server, _| {
             let (mut page, mut bytes) = (RowPage { layout: Some(layout()), rows: Vec::new() }, 0);
             let is_wanted =
-                |row: &&OutboxRow| wanted.section.is_none_or(|section| section.sequences.contains(&row.seq));
+                |row: &&OutboxRow| wanted.section.is_none_or(|section| section.places.contains(&place(row, range)));
             for row in rows(server, range).into_iter().filter(is_wanted).skip(wanted.offset as usize).take(wanted.rows)
             {
                 if bytes < wanted.bytes {

@@ -1,4 +1,4 @@
-//! Services that write events. Each locks an aggregate before it inserts its events, and does everything else at
+//! Services that write events. Each locks an aggregate before it commits its events, and does everything else at
 //! random.
 
 use std::sync::MutexGuard;
@@ -17,15 +17,22 @@ pub(crate) async fn nap(random: &mut Rng, millis: u64) {
     sleep(Duration::from_millis(random.u64(0..=max_millis))).await;
 }
 
-pub(crate) async fn write(server: SharedServer, until: Instant, mut random: Rng) {
+/// When a service takes the lock. A catch-up keeps the order only if that is before the inserts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Locking {
+    First,
+    AnyTime,
+}
+
+pub(crate) async fn write(server: SharedServer, locking: Locking, until: Instant, mut random: Rng) {
     while Instant::now() < until {
         nap(&mut random, 1_500).await;
-        transaction(&server, &mut random).await;
+        transaction(&server, locking, &mut random).await;
     }
 }
 
 /// Returns `None` if a crash ends it.
-async fn transaction(shared: &SharedServer, random: &mut Rng) -> Option<()> {
+async fn transaction(shared: &SharedServer, locking: Locking, random: &mut Rng) -> Option<()> {
     let life = shared.lock().unwrap().life;
     let server = || -> Option<MutexGuard<'_, PostgresModel>> {
         Some(shared.lock().unwrap()).filter(|server| server.life == life)
@@ -35,8 +42,14 @@ async fn transaction(shared: &SharedServer, random: &mut Rng) -> Option<()> {
     nap(random, 400).await;
     let (first, mut rows) = (random.u8(..KEYS), Vec::new());
     for key in first..KEYS.min(first + random.u8(1..3)) {
-        while !server()?.try_lock(key, xid) {
-            sleep(Duration::from_millis(40)).await;
+        let lock = || async move {
+            while !server()?.try_lock(key, xid) {
+                sleep(Duration::from_millis(40)).await;
+            }
+            Some(())
+        };
+        if locking == Locking::First || random.bool() {
+            lock().await?;
         }
         for _ in 0..if random.u8(..) < 10 { 15 } else { random.u8(1..3) } {
             let row = server()?.insert(key, xid);
@@ -47,6 +60,7 @@ async fn transaction(shared: &SharedServer, random: &mut Rng) -> Option<()> {
             }
         }
         nap(random, 150).await;
+        lock().await?;
     }
     if random.u8(..) < 25 {
         rows.clear();

@@ -13,6 +13,7 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Hint, hint};
 
+use super::commit_order;
 use super::sequence::SequenceColumn;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, optional, text};
@@ -39,6 +40,7 @@ pub(crate) fn check_all<'a>(
                 let may_read = found.has_index() && found.read_access_fault().is_none();
                 checks.extend(Box::pin(column.check_order(control, may_read)).await?);
             }
+            checks.extend((!found.notes_commits()).then(|| commit_order::missing_trigger(&found.table.name)));
             checks.extend(found.moves());
             checks.extend(found.cascades());
         }
@@ -96,6 +98,16 @@ impl<'a> Conditions<'a> {
         optional(&self.row, "unguarded")
     }
 
+    /// Returns whether the table has the trigger for the [order of commits](commit_order).
+    fn notes_commits(&self) -> bool {
+        flag(&self.row, "notes_commits")
+    }
+
+    /// Returns whether the connected role has to create that trigger. Only the owner can, and a relay works without it.
+    pub(super) fn needs_commit_trigger(&self) -> bool {
+        self.is_owned() && !self.notes_commits()
+    }
+
     /// Returns the statement that turns off the cache of the sequence, if it has one.
     pub(crate) fn uncache(&self) -> Option<String> {
         let sequence = optional(&self.row, "sequence").filter(|_| text(&self.row, "cache") != "1")?;
@@ -110,7 +122,7 @@ impl<'a> Conditions<'a> {
     /// Returns whether `waljet init` would neither change nor reject the table.
     pub(crate) fn is_prepared(&self) -> bool {
         let has_order = self.sequence.as_ref().is_some_and(|column| !column.lacks_trigger());
-        has_order && self.is_ready() && self.before_init().is_empty()
+        has_order && self.is_ready() && !self.needs_commit_trigger() && self.before_init().is_empty()
     }
 
     /// Returns the faults that `waljet init` cannot fix.
@@ -296,7 +308,7 @@ fn select(role: Option<&str>) -> String {
          AND seqincrement > 0 AND NOT seqcycle AS ascends, \
          (SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE oid = seqrelid) AS sequence, \
          (SELECT quote_ident(min(conname)) FROM pg_constraint WHERE conrelid = c.oid AND confdeltype = 'c') \
-           AS cascading_key, \
+           AS cascading_key, {notes_commits} AS notes_commits, \
          seqrelid AS sequence_oid, EXISTS (SELECT FROM part WHERE level > 0) AS has_children, \
          seqcache AS cache, (SELECT string_agg(DISTINCT who, ', ') FROM deleter) AS deleters, \
          (SELECT string_agg(fix, ' ') FROM deleter) AS revoke \
@@ -308,6 +320,7 @@ fn select(role: Option<&str>) -> String {
              AND objid = d.oid WHERE adrelid = c.oid AND adnum = s.attnum)) \
          WHERE c.oid = listed.oid AND c.relkind IN ('r', 'p')",
         deleters = deleters(&role),
+        notes_commits = commit_order::has_trigger("c.oid"),
     )
 }
 

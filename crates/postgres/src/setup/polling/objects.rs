@@ -10,14 +10,16 @@ use waljet_fault::{Fault, hint};
 use waljet_pipeline::error::POLL_START;
 use waljet_pipeline::poll::POLLED;
 
+use super::commit_order;
 use super::conditions::{Conditions, TRIGGER};
 use super::sequence::{FUNCTIONS, sequence_trigger_sql};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
-use crate::connect::row::flag;
+use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
 use crate::connect::wal_functions::FIRST_POSITION;
 use crate::options::{PolledTable, TableName};
+use crate::setup::install::change_table_in_use;
 use crate::sql::{quote_ident, quote_literal, suffixed};
 
 /// The table of the rounds, which [`MIGRATION`] creates.
@@ -47,17 +49,21 @@ pub(crate) async fn is_migrated(control: &ControlConnection) -> Result<bool, Fau
 
 /// Returns the statements for the index, the triggers and the sequence of a table.
 pub(crate) fn table_sql(table: &PolledTable) -> String {
-    let (index, of_xid) = (index(table), trigger(&table.name.quoted(), &table.xid));
-    format!("CREATE INDEX IF NOT EXISTS {index};\n{of_xid}\n\n{FUNCTIONS}\n{}", sequence_trigger_sql(table))
+    let (index, of_xid) = (index(table, &index_name(&table.name, "")), trigger(&table.name.quoted(), &table.xid));
+    let of_commits = commit_order::trigger_sql(&table.name);
+    format!(
+        "CREATE INDEX IF NOT EXISTS {index};\n{of_commits}\n{of_xid}\n\n{FUNCTIONS}\n{}",
+        sequence_trigger_sql(table)
+    )
 }
 
-fn index_name(table: &TableName) -> TableName {
-    TableName::new(&table.schema, suffixed(&table.name, "_waljet_poll"))
+fn index_name(table: &TableName, suffix: &str) -> TableName {
+    TableName::new(&table.schema, suffixed(&table.name, &format!("_waljet_poll{suffix}")))
 }
 
 /// Returns what follows `CREATE INDEX`: the name, the table and the columns.
-fn index(PolledTable { name, xid, sequence, .. }: &PolledTable) -> String {
-    let index = quote_ident(&index_name(name).name);
+fn index(PolledTable { name, xid, sequence, .. }: &PolledTable, index: &TableName) -> String {
+    let index = quote_ident(&index.name);
     format!("{index} ON {} ({}, {})", name.quoted(), quote_ident(xid), quote_ident(sequence))
 }
 
@@ -84,6 +90,9 @@ pub(crate) async fn prepare_table(
         return Err(fault);
     }
     let context = format!("prepare table {} for polling", table.name);
+    if found.needs_commit_trigger() {
+        change_table_in_use(control, &context, &commit_order::trigger_sql(&table.name)).await?;
+    }
     // Create the trigger on the table, which passes it on to partitions. Tables that merely inherit do not get it, so
     // repeat this for each table that still lacks it.
     let mut next_table = found.without_trigger().map(|_| table.name.quoted());
@@ -109,7 +118,7 @@ pub(crate) async fn prepare_table(
     if let Some(column) = found.sequence.as_ref().filter(|_| found.is_owned()) {
         has_new_trigger = Box::pin(column.ensure_trigger(control, &context)).await?;
     }
-    Ok(has_new_trigger || !done.is_empty() || found.uncache().is_some() || lacks_index)
+    Ok(has_new_trigger || found.needs_commit_trigger() || !done.is_empty() || found.uncache().is_some() || lacks_index)
 }
 
 /// Returns for each table whether it exists, and [`prepare_table`] would neither change nor reject it.
@@ -119,7 +128,11 @@ pub(crate) async fn are_prepared(control: &ControlConnection, tables: &[PolledTa
 }
 
 async fn create_index(control: &ControlConnection, context: &str, table: &PolledTable) -> Result<(), Fault> {
-    let (name, oid) = (index_name(&table.name), table.name.oid());
+    let (usual, oid) = (index_name(&table.name, ""), table.name.oid());
+    // A table that a migration has renamed to make room for this one keeps the name of its index.
+    let sql = format!("SELECT {oid} AS own FROM pg_index WHERE indexrelid = {} AND indrelid <> {oid}", usual.oid());
+    let taken = control.rows(context, &sql).await?.pop();
+    let name = taken.map_or(usual, |row| index_name(&table.name, &format!("_{}", text(&row, "own"))));
     // A partitioned table has no size of its own, and does not support CONCURRENTLY.
     let sql = format!(
         "SELECT pg_relation_size({oid}) > {LARGE_TABLE_BYTES} AS large, \
@@ -134,7 +147,7 @@ async fn create_index(control: &ControlConnection, context: &str, table: &Polled
     if flag(&found, "large") {
         // CONCURRENTLY cannot run in a transaction, so SET LOCAL is not possible, and a plain SET would stay in a
         // pooler's session. The role's own time limits therefore apply, and the hint says how to lift them.
-        let sql = format!("CREATE INDEX CONCURRENTLY {}", index(table));
+        let sql = format!("CREATE INDEX CONCURRENTLY {}", index(table, &name));
         return control.run_standalone(context, &sql, INDEX_TIMEOUT).await.map(drop).map_err(|fault| {
             if !ServerError::is_time_limit(&fault) {
                 return fault;
@@ -147,7 +160,7 @@ async fn create_index(control: &ControlConnection, context: &str, table: &Polled
             ))
         });
     }
-    let sql = format!("SET LOCAL statement_timeout = 0; CREATE INDEX {}", index(table));
+    let sql = format!("SET LOCAL statement_timeout = 0; CREATE INDEX {}", index(table, &name));
     control.rows_within(context, &sql, INDEX_TIMEOUT).await.map(drop)
 }
 

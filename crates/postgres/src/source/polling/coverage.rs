@@ -9,6 +9,8 @@
 //! missing. If the table is pending, or if a dropped one leaves a round incomplete, the gap has the code of a changed
 //! publication, which the relay closes by itself.
 
+use std::collections::HashSet;
+
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_pipeline::Checkpoint;
@@ -17,8 +19,10 @@ use waljet_pipeline::poll::{LeaseStore, POLLED, Tables};
 
 use super::database::PolledDatabase;
 use super::replaced::{Succession, TableChange};
+use super::rows::{ended_between, snapshot};
 use crate::connect::row::{parsed, text};
-use crate::options::{PolledTable, TableName};
+use crate::installation::coverage::{log_lost, record_lost_sql};
+use crate::options::{PolledTable, SourceOptions, TableName};
 use crate::outbox::writer::SqlSnapshot;
 use crate::setup::polling::objects::table_array;
 use crate::setup::publication::tables_of;
@@ -37,12 +41,12 @@ impl PolledDatabase {
             let is_old = |table: &&PolledTable| !self.options.changes.is_new(&table.name);
             let tables: Vec<&PolledTable> = self.options.polled_tables().iter().filter(is_old).collect();
             if checkpoint.publication.as_deref() == Some(POLLED) {
-                return Ok(self.uncovered_with_rows(&tables, POLLED_TABLES).await?.is_none());
+                return Ok(self.uncovered_with_rows(&tables, POLLED_TABLES, None).await?.is_none());
             }
             // The checkpoint comes from a relay with a slot. The fingerprint of its publication lists its tables.
             let published = tables_of(checkpoint.publication.as_deref().unwrap_or_default());
             let published: Vec<String> = published.iter().map(ToString::to_string).collect();
-            if self.uncovered_with_rows(&tables, &format!("'{{{}}}'", published.join(","))).await?.is_some() {
+            if self.uncovered_with_rows(&tables, &format!("'{{{}}}'", published.join(",")), None).await?.is_some() {
                 return Ok(false);
             }
             // Adding the xid column gives all existing rows the id of that transaction. If that happened after the
@@ -89,6 +93,7 @@ impl PolledDatabase {
             confirmed: text(&row, "snapshot"),
             last: text(&row, "last"),
         };
+        self.record_lost_tables(&change).await?;
         // A table that a migration has put in the place of a covered one may count as covered, too.
         let Succession { covered, listed, replaced } = self.succession(&change).await?;
         self.state().replaced = replaced;
@@ -97,7 +102,7 @@ impl PolledDatabase {
         }
         let array = |oids: &[&str]| quote_literal(&format!("{{{}}}", oids.join(",")));
         let polled = Vec::from_iter(self.options.polled_tables());
-        let gap = match self.uncovered_with_rows(&polled, &array(&covered)).await? {
+        let gap = match self.uncovered_with_rows(&polled, &array(&covered), Some(change.last)).await? {
             Some(name) => {
                 let code = if self.options.changes.is_pending(name) { PUBLICATION_CHANGED } else { POLL_START };
                 Some(format!("table {name} has rows, and the last relay did not poll it [{code}]"))
@@ -113,6 +118,25 @@ impl PolledDatabase {
         let sql = format!("UPDATE waljet.checkpoint SET tables = {}::oid[]::regclass[] WHERE {mine}", array(&listed));
         self.own_rows("store the polled tables", &sql).await?;
         self.read_layouts().await
+    }
+
+    /// Records each dropped table into which a transaction has inserted that the checkpoint has not passed.
+    async fn record_lost_tables(&self, change: &TableChange<'_>) -> Result<(), Fault> {
+        let SourceOptions { slot, patterns, changes, .. } = &self.options;
+        let wanted: HashSet<&str> = change.wanted.iter().copied().collect();
+        let others: Vec<&str> = change.stored.iter().copied().filter(|oid| !wanted.contains(oid)).collect();
+        // A relay with a single table keeps no records.
+        if others.is_empty() || patterns.is_empty() && changes.dropped.is_empty() {
+            return Ok(());
+        }
+        let oids = format!(
+            "SELECT DISTINCT outbox FROM waljet.commit_order WHERE outbox = ANY ('{{{}}}') AND {} \
+             AND NOT EXISTS (SELECT FROM pg_class WHERE oid = outbox)",
+            others.join(","),
+            ended_between("xid", &snapshot(change.confirmed), "(SELECT pg_current_snapshot())")
+        );
+        let lost = self.table_rows("look for rows of dropped tables", &record_lost_sql(slot, &oids)).await?;
+        log_lost(slot, lost.first().map(|row| text(row, "names")))
     }
 
     /// Returns whether an unconfirmed round has rows of a dropped table. Without them, the other events of that round
@@ -140,11 +164,13 @@ impl PolledDatabase {
     }
 
     /// Returns a table that has rows and is not in `covered`, an SQL array. An empty table is safe to add, because all
-    /// of its rows will be written after the recorded rounds.
+    /// of its rows will be written after the recorded rounds. So is a table without a history whose rows are all newer than
+    /// the `last` snapshot.
     async fn uncovered_with_rows<'a>(
         &self,
         tables: &[&'a PolledTable],
         covered: &str,
+        last: Option<&str>,
     ) -> Result<Option<&'a TableName>, Fault> {
         let sql = format!(
             "SELECT listed.place - 1 AS index FROM waljet.checkpoint, {} listed \
@@ -153,8 +179,11 @@ impl PolledDatabase {
             self.name
         );
         for row in self.table_rows("compare the polled tables", &sql).await? {
-            let name = &tables[parsed::<usize>(&row, "index")?].name;
-            let sql = format!("SELECT FROM {} LIMIT 1", name.quoted());
+            let table = tables[parsed::<usize>(&row, "index")?];
+            let (name, changes) = (&table.name, &self.options.changes);
+            let last = last.filter(|_| changes.is_pending(name) && !changes.is_decided(name));
+            let condition = last.map_or_else(|| "true".to_owned(), |last| table.is_before(last));
+            let sql = format!("SELECT FROM {} WHERE {condition} LIMIT 1", name.quoted());
             if !self.table_rows(&format!("look for rows of {name}"), &sql).await?.is_empty() {
                 return Ok(Some(name));
             }

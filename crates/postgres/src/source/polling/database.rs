@@ -14,6 +14,7 @@ use tracing::{info, warn};
 use waljet_fault::{Fault, Hint};
 use waljet_pipeline::TableLayout;
 
+use super::by_commit::Removal;
 use super::tree::InheritanceTree;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
@@ -70,6 +71,10 @@ pub(super) struct PollingState {
     pub(super) replaced: Vec<ReplacedTable>,
     /// The partition trees that were last compared with the list of partitions in the checkpoint.
     pub(super) compared_trees: Vec<InheritanceTree>,
+    /// Whether a round was recorded since the tables were opened. Before that, another relay may have removed commit
+    /// numbers that are newer than the checkpoint, for example during this relay's backfill.
+    pub(super) has_recorded: bool,
+    pub(super) removal: Removal,
     /// The current `statement_timeout` for the tables.
     timeout: Duration,
     /// When `check_conditions` last ran to its end; `None` until the tables have passed it once.
@@ -121,6 +126,8 @@ impl PolledDatabase {
                 tables: Vec::new(),
                 replaced: Vec::new(),
                 compared_trees: Vec::new(),
+                has_recorded: false,
+                removal: Removal::default(),
                 timeout: INITIAL_STATEMENT_TIMEOUT,
                 checked_at: None,
             }),
@@ -210,8 +217,14 @@ impl PolledDatabase {
         if checked_at.is_some_and(|at| at.elapsed() < interval) {
             return Ok(());
         }
+        let mut tables = self.options.polled_tables().to_vec();
+        // Each new tenant restarts the relay, and the checks before its first start have seen the other tenants.
+        if checked_at.is_none() {
+            let SourceOptions { patterns, changes, .. } = &self.options;
+            tables.retain(|table| !patterns.matched.contains_key(&table.name) || changes.is_pending(&table.name));
+        }
         let request = self.request().await?;
-        let checks = conditions::check_all(&request.control, self.options.polled_tables(), None).await;
+        let checks = conditions::check_all(&request.control, &tables, None).await;
         // A polling relay has no publication, but reports the result in the same field of its status.
         let new_state = match self.finish(request, checks)?.into_iter().find_map(fault_of) {
             Some(fault) if checked_at.is_none() => return Err(fault),

@@ -23,6 +23,7 @@ use waljet_pipeline::poll::Round;
 use super::database::PolledDatabase;
 use super::lease::is_owned;
 use super::rows::snapshot;
+use super::tree::items;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::outbox::writer::SqlSnapshot;
@@ -61,8 +62,8 @@ impl PolledDatabase {
         }
         if !self.own_rows("check the privileges for the checkpoint table", CAN_UPDATE_PARTITION_LIST).await?.is_empty()
         {
-            let present: Vec<String> = trees.iter().map(|tree| format!("'{}'::oid[]", tree.partitions)).collect();
-            let present = present.join(" || ");
+            let present: Vec<&str> = trees.iter().flat_map(|tree| items(&tree.partitions)).collect();
+            let present = format!("'{{{}}}'::oid[]", present.join(","));
             Box::pin(self.warn_of_dropped(&present, last)).await?;
             self.replace_partitions(&present, last).await?;
         }

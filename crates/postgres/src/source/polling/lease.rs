@@ -12,17 +12,17 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Fault;
-use waljet_pgoutput::Oid;
 use waljet_pipeline::error::DATABASE_CHANGED;
 use waljet_pipeline::poll::{LEASE, LeaseClaim, LeaseStore, POLLED, Round, never_started};
 use waljet_pipeline::{Checkpoint, Confirmed, StreamMark};
 
+use super::counts;
 use super::database::PolledDatabase;
 use super::replaced::warn_of_unpolled_table;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::row::{flag, if_present, parsed, text};
-use crate::error::{self, CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
+use crate::error::{CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
 use crate::setup::polling::explain_own_tables;
 use crate::setup::polling::objects::{is_migrated, table_array};
 use crate::setup::slot::catch_up_key;
@@ -223,6 +223,17 @@ impl LeaseStore for PolledDatabase {
         self.own_rows("release the lease", &sql).await.map(drop)
     }
 
+    async fn withdraw(&self, after: Lsn) -> Result<(), Fault> {
+        // The server may still be recording a round, and that may wait for a migration.
+        let sql = format!(
+            "SET LOCAL lock_timeout = 400; SELECT {}; \
+             DELETE FROM waljet.round WHERE slot = (SELECT slot FROM waljet.checkpoint WHERE {}) AND lsn > '{after}'",
+            self.lock_rounds(),
+            self.is_mine()
+        );
+        self.own_rows("remove the unread rounds", &sql).await.map(drop)
+    }
+
     async fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> Result<(), Fault> {
         let (name, mine) = (&self.name, self.is_mine());
         let stream = stream.map(|stream| format!(", {}", set_stream(Some(stream)))).unwrap_or_default();
@@ -238,7 +249,8 @@ impl LeaseStore for PolledDatabase {
              DELETE FROM waljet.round WHERE slot = {name} AND lsn <= '{end}' AND EXISTS (TABLE moved) \
              AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE slot = {name})"
         );
-        self.own_rows("store the checkpoint", &sql).await.map(drop)
+        self.own_rows("store the checkpoint", &sql).await?;
+        Box::pin(self.remove_commit_numbers()).await
     }
 
     async fn note_gap(&self, gap: &str) -> Result<(), Fault> {
@@ -270,8 +282,7 @@ impl LeaseStore for PolledDatabase {
             literal(checkpoint.gap.as_ref()),
             set_stream(checkpoint.stream.as_ref()),
         );
-        for Round { end, at, snapshot, counts } in rounds {
-            let counts: Vec<String> = counts.iter().map(|(table, rows)| format!("{table}:{rows}")).collect();
+        for round @ Round { end, at, snapshot, .. } in rounds {
             sql.push_str(&format!(
                 "; \
                  INSERT INTO waljet.round (slot, lsn, found_at, snapshot, counts) \
@@ -279,7 +290,7 @@ impl LeaseStore for PolledDatabase {
                  FROM waljet.checkpoint WHERE {mine}",
                 timestamptz(*at),
                 quote_literal(snapshot),
-                counts.join(" ")
+                counts::write(round)
             ));
         }
         if self.own_rows("store the checkpoint", &sql).await?.is_empty() {
@@ -307,15 +318,12 @@ fn literal(value: Option<impl Display>) -> String {
 
 /// Reads the columns of [`ROUND`].
 pub(super) fn round(row: &SimpleQueryRow) -> Result<Round, Fault> {
-    let count = |count: &str| {
-        let (table, rows) = count.split_once(':')?;
-        Some((Oid(table.parse().ok()?), rows.parse().ok()?))
-    };
-    let counts: Option<_> = text(row, "counts").split_whitespace().map(count).collect();
+    let (counts, by_commit) = counts::parse(text(row, "counts"))?;
     Ok(Round {
         end: parsed(row, "lsn")?,
         at: Timestamp::from_unix_micros(parsed(row, "at")?),
         snapshot: parsed(row, "snapshot")?,
-        counts: counts.ok_or_else(|| error::protocol("column counts of waljet.round is not a list of OID:rows"))?,
+        counts,
+        by_commit,
     })
 }

@@ -14,7 +14,7 @@ use waljet_fault::{Fault, hint};
 use waljet_pipeline::error::POLL_START;
 
 use super::database::{PolledDatabase, ReplacedTable};
-use super::rows::snapshot;
+use super::rows::{ended_between, snapshot};
 use crate::connect::row::{flag, text};
 use crate::options::{PolledTable, TableName};
 use crate::outbox::writer::SqlSnapshot;
@@ -54,6 +54,8 @@ struct OldTable {
     is_readable: bool,
     /// Whether the table was altered, for example renamed, after the snapshot of the checkpoint.
     is_changed: bool,
+    /// Whether `waljet.commit_order` has a transaction of the table that the checkpoint has not passed.
+    has_noted_rows: bool,
 }
 
 /// Warns that the last rows of a table may remain unpublished.
@@ -90,15 +92,18 @@ impl PolledDatabase {
             let successor = successor.filter(|(_, new)| is_recorded || !stored.contains(new));
             // Among the tables of a pattern, the place says nothing.
             let successor = successor.filter(|(new, _)| !self.options.patterns.matched.contains_key(&new.name));
-            let OldTable { name, is_readable, is_changed } =
+            let OldTable { name, is_readable, is_changed, has_noted_rows } =
                 self.inspect_table(oid, successor.map(|(table, _)| table), confirmed).await?;
             // Keep polling the old table only if it still exists, has a successor, can be read like that successor, and
             // was altered (renamed) after the checkpoint. Otherwise it was just removed from the configuration.
             let was_replaced = is_readable && (is_recorded || is_changed);
             let (Some(name), Some((new, &new_oid))) = (&name, successor.filter(|_| was_replaced)) else {
-                warn_of_unpolled_table(
-                    &name.map_or_else(|| format!("OID {oid}, which was dropped"), |name| name.to_string()),
-                );
+                // The tables of a pattern come and go. One that was dropped with unread rows is recorded as lost.
+                if self.options.patterns.is_empty() || has_noted_rows {
+                    warn_of_unpolled_table(
+                        &name.map_or_else(|| format!("OID {oid}, which was dropped"), |name| name.to_string()),
+                    );
+                }
                 continue;
             };
             let (xid, id) = (quote_ident(&new.xid), quote_ident(&new.columns.id));
@@ -141,10 +146,11 @@ impl PolledDatabase {
         let sql = format!(
             "SELECT (SELECT nspname FROM pg_namespace WHERE oid = relnamespace) AS schema, relname, {} AS changed, \
              has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE') \
-             AND ARRAY[{}]::name[] <@ ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid) AS readable \
-             FROM pg_class c WHERE oid = {}",
+             AND ARRAY[{}]::name[] <@ ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid) AS readable, \
+             EXISTS (SELECT FROM waljet.commit_order WHERE outbox = c.oid AND {}) AS noted FROM pg_class c WHERE oid = {}",
             SqlSnapshot::new(since).written_since(),
             needed.join(", "),
+            ended_between("xid", &snapshot(since), "pg_current_snapshot()"),
             quote_literal(oid)
         );
         let rows = self.table_rows("look for a table that was polled", &sql).await?;
@@ -153,6 +159,7 @@ impl PolledDatabase {
             name: Some(TableName::new(text(row, "schema"), text(row, "relname"))),
             is_readable: flag(row, "readable"),
             is_changed: flag(row, "changed"),
+            has_noted_rows: flag(row, "noted"),
         })
     }
 }

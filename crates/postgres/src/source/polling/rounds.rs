@@ -7,42 +7,23 @@
 
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use tokio::time::timeout;
+use tokio_postgres::SimpleQueryRow;
 use waljet_event::History;
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
 use waljet_pipeline::poll::{LeaseStore, POLLED, Range, Round, RoundRecording, RowPage, Section, Tables, Wanted};
 
+use super::counts::{self, COUNTS, UP_TO};
 use super::database::{OpenTable, PolledDatabase};
 use super::lease::{ROUND, round};
-use super::rows::snapshot;
 use super::tree::InheritanceTree;
 use crate::connect::row::{flag, parsed, text};
 use crate::connect::wal_functions::WalFunctions;
 use crate::error::{self, CONNECTION_LOST};
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::array_literal;
 
 impl PolledDatabase {
-    /// Returns whether any table has rows that are visible in the second snapshot, and not in the first.
-    pub fn has_rows_between<'a>(&'a self, after: &'a str, up_to: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
-        Box::pin(async move {
-            self.read_layouts().await?;
-            let tables = self.state().tables.clone();
-            for table in tables {
-                let (name, new) = (&table.table.name, table.ended_between(&snapshot(after), &snapshot(up_to)));
-                let sql = format!("SELECT FROM {} WHERE {new} LIMIT 1", name.quoted());
-                let request = self.request().await?;
-                let rows = request.control.rows_within("look for rows that are not confirmed", &sql, request.timeout);
-                let rows = rows.await.map_err(|fault| name.hint_select(fault, &request.control.role));
-                if !self.finish(request, rows)?.is_empty() {
-                    return Ok(true);
-                }
-            }
-            Ok(false)
-        })
-    }
-
     /// Returns the polled table with this OID, or `None` if it is no longer polled.
     fn table(&self, oid: Oid) -> Option<Arc<OpenTable>> {
         self.state().tables.iter().find(|table| table.layout.table == oid).cloned()
@@ -82,70 +63,55 @@ impl PolledDatabase {
 
     /// Returns the statements that record the round that follows `after`.
     ///
-    /// The first statement takes the advisory lock for rounds. The next ones lock each table, because a table that is
-    /// rewritten after a snapshot appears empty in that snapshot. The last statement has two parts:
+    /// The first statement takes the advisory lock for rounds. The next ones take a snapshot and
+    /// [count](counts::statements) the new rows in it. The last statement has two parts:
     ///
-    /// - `found` counts the new rows of each table, as `OID:rows`. It is empty unless this relay has the lease, the
-    ///   checkpoint has no gap (a note that events may be missing), the timeline and the tables are unchanged, and
-    ///   `after` is still the latest round.
+    /// - `found` is empty unless this relay has the lease, the checkpoint has no gap (a note that events may be
+    ///   missing), the timeline and the tables are unchanged, and `after` is still the latest round.
     /// - `recorded` inserts the round, if it has rows or `when` demands it.
     ///
-    /// The last statement sees exactly the rows that are visible in its snapshot. It gets its own transaction id and
-    /// reads the end of the WAL after taking the snapshot, so it commits after every transaction in the snapshot.
+    /// The last statement gets a transaction id and reads the end of the WAL after the snapshot was taken, so it commits
+    /// after every transaction in the snapshot.
     fn record_sql(&self, history: History, after: &Round, when: RoundRecording, wal: WalFunctions) -> Vec<String> {
-        let mut statements = vec![format!("SELECT FROM {}", self.lock_rounds())];
         let tables = self.state().tables.clone();
-        let counts = counts_sql(&tables, &snapshot(&after.snapshot));
-        let trees: Vec<InheritanceTree> = tables.iter().map(|table| table.tree.clone()).collect();
-        let (mut same_tables, mut oids) = (format!(" AND {}", InheritanceTree::are_unchanged(&trees)), Vec::new());
-        for table in &tables {
-            let (oid, name) = (table.layout.table, table.table.name.quoted());
-            statements.push(format!("SELECT FROM {name} LIMIT 0"));
-            oids.push(oid.to_string());
-            same_tables.push_str(&format!(" AND {}::regclass::oid = '{oid}'", quote_literal(&name)));
-        }
-        same_tables.push_str(&format!(" AND tables::oid[] @> '{{{}}}'", oids.join(",")));
+        let mut statements = vec![format!("SELECT FROM {}", self.lock_rounds())];
+        statements.extend(counts::statements(&tables, &after.snapshot, self.state().has_recorded));
+        let always = format!("'{}'", when == RoundRecording::Always);
+        statements.push(counts::set(&[("last", &format!("'{}'", after.end)), ("always", &always)]));
+        let names: Vec<String> = tables.iter().map(|open| open.table.name.quoted()).collect();
+        let oids: Vec<String> = tables.iter().map(|open| open.layout.table.to_string()).collect();
+        // Containment takes quadratic time, so equality comes first.
         statements.push(format!(
-            "WITH found AS MATERIALIZED (SELECT {counts} AS counts FROM waljet.checkpoint \
-               WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL AND {timeline_now} = {timeline}{same_tables} \
-               AND '{last}' = greatest(confirmed_lsn, \
-                 (SELECT max(lsn) FROM waljet.round WHERE slot = {name} AND lsn >= '{last}'))), \
+            "WITH found AS MATERIALIZED (SELECT FROM waljet.checkpoint, \
+                 (SELECT '{{{oids}}}'::oid[] AS oids OFFSET 0) polled \
+               WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL AND {timeline_now} = {timeline} AND {same_trees} \
+               AND {names}::text[]::regclass[]::oid[] = oids AND (tables::oid[] = oids OR tables::oid[] @> oids) \
+               AND {last} = greatest(confirmed_lsn, \
+                 (SELECT max(lsn) FROM waljet.round WHERE slot = {name} AND lsn >= {last}))), \
              recorded AS (INSERT INTO waljet.round (slot, lsn, found_at, snapshot, counts) \
-               SELECT {name}, {position} - 1, clock_timestamp(), pg_current_snapshot(), counts FROM found \
-               WHERE counts <> '' OR {always} RETURNING {ROUND}) \
-             SELECT recorded.*, lsn > '{last}' AS is_later FROM found LEFT JOIN recorded ON true",
+               SELECT {name}, {position} - 1, clock_timestamp(), {UP_TO}, {COUNTS} FROM found \
+               WHERE {COUNTS} <> '' OR current_setting('waljet.always')::boolean RETURNING {ROUND}) \
+             SELECT recorded.*, lsn > {last} AS is_later FROM found LEFT JOIN recorded ON true",
+            oids = oids.join(","),
+            names = array_literal(names.iter().map(|name| Some(&**name))),
+            same_trees = InheritanceTree::are_unchanged(tables.iter().map(|open| &open.tree)),
             mine = self.is_mine(),
             name = self.name,
             timeline = history.timeline,
             timeline_now = wal.timeline(),
             position = wal.position(),
-            last = after.end,
-            always = when == RoundRecording::Always,
+            last = "current_setting('waljet.last')::pg_lsn",
         ));
         statements
     }
-}
 
-/// Returns SQL for a text with `OID:rows` for each table that has new rows since the snapshot `after`, in their order.
-///
-/// The planner's memory grows with the square of the number of subqueries, so all tables share one condition.
-/// PostgreSQL still applies it to the index of each table.
-fn counts_sql(tables: &[Arc<OpenTable>], after: &str) -> String {
-    let Some(first) = tables.first() else { return "''::text".to_owned() };
-    let rows = tables.iter().enumerate().map(|(place, open)| {
-        let (oid, xid) = (open.layout.table, quote_ident(&open.table.xid));
-        format!(
-            "SELECT {place} AS waljet_place, '{oid}'::oid AS waljet_table, {xid}, xmin FROM {}",
-            open.table.name.quoted()
-        )
-    });
-    // A union has the column names of its first branch.
-    format!(
-        "(SELECT coalesce(string_agg(waljet_table || ':' || rows, ' ' ORDER BY waljet_place), '') \
-          FROM (SELECT waljet_place, waljet_table, count(*) AS rows FROM ({}) new WHERE {} GROUP BY 1, 2) counted)",
-        Vec::from_iter(rows).join(" UNION ALL "),
-        first.ended_between(after, "(SELECT pg_current_snapshot())")
-    )
+    /// Reads the row of a new round.
+    fn note_recorded(&self, row: &SimpleQueryRow) -> Result<Round, Fault> {
+        let (round, mut state) = (round(row)?, self.state());
+        state.has_recorded = true;
+        state.removal.is_due |= !round.counts.is_empty();
+        Ok(round)
+    }
 }
 
 impl Tables for PolledDatabase {
@@ -153,6 +119,7 @@ impl Tables for PolledDatabase {
         // The old connection may lead to a server that was replaced.
         self.table_connection.close().await;
         self.state().compared_trees.clear();
+        self.state().has_recorded = false;
         self.read_layouts().await?;
         self.check_conditions().await
     }
@@ -177,7 +144,7 @@ impl Tables for PolledDatabase {
             // the checkpoint or a table has changed, and its `lsn` is NULL if there were no new rows to record.
             match self.finish(request, rows)?.get(1) {
                 Some(row) if text(row, "lsn").is_empty() => return Ok(None),
-                Some(row) if flag(row, "is_later") => return round(row).map(Some),
+                Some(row) if flag(row, "is_later") => return self.note_recorded(row).map(Some),
                 // The new round's WAL position is not after the last one, so the server has changed.
                 Some(_) => break,
                 None => {}
@@ -203,7 +170,8 @@ impl Tables for PolledDatabase {
         let context = format!("count the new rows of {}", table.table.name);
         let section = |row| {
             Ok(Section {
-                sequences: parsed(row, "first")?..=parsed(row, "last")?,
+                places: (parsed(row, "first_commit")?, parsed(row, "first")?)
+                    ..=(parsed(row, "last_commit")?, parsed(row, "last")?),
                 xids: parsed(row, "oldest")?..=parsed(row, "newest")?,
                 rows: parsed(row, "rows")?,
             })

@@ -126,34 +126,20 @@ impl OpenTable {
         columns.filter(|(_, attnum)| has_unknown_name(attnum)).map(|(column, _)| column.name.as_str()).collect()
     }
 
-    /// Returns the condition for the rows of transactions that ended between two snapshots, given as SQL expressions.
-    ///
-    /// Such a transaction either got its id between the snapshots, or was open in `after` and has ended in `up_to`.
-    /// Transactions that are open in both are left out, so that each poll does not scan their index entries again.
+    /// Returns the condition for the rows of transactions that [ended between](ended_between) two snapshots.
     pub(super) fn ended_between(&self, after: &str, up_to: &str) -> String {
-        let xid = quote_ident(&self.table.xid);
-        format!(
-            "({xid} >= pg_snapshot_xmax({after}) AND {xid} < pg_snapshot_xmax({up_to}) OR {xid} = ANY (ARRAY( \
-             SELECT ended FROM pg_snapshot_xip({after}) ended WHERE pg_visible_in_snapshot(ended, {up_to})))) AND {}",
-            self.is_visible(up_to)
-        )
-    }
-
-    /// Returns the condition that a snapshot shows the transaction of a row.
-    ///
-    /// A row restored from another cluster's dump may have a transaction id that this cluster only reaches later, and
-    /// must not count as new at that point. Such a row is recognized by its `xmin` being older than the id in its
-    /// column. The bit mask tests the sign of that difference, modulo 2^32.
-    fn is_visible(&self, snapshot: &str) -> String {
-        let xid = quote_ident(&self.table.xid);
-        format!("pg_visible_in_snapshot({xid}, {snapshot}) AND (age({xid}::xid)::bigint - age(xmin)) & 2147483648 = 0")
+        ended_between(&quote_ident(&self.table.xid), after, up_to)
     }
 
     /// Returns the query that divides a round's rows into sections of `width` sequence values. It needs no sort.
     pub(super) fn sections_sql(&self, range: Range<'_>, width: u64) -> String {
+        if range.by_commit {
+            return self.sections_by_commit_sql(range, width);
+        }
         let (xid, sequence) = (quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
         format!(
-            "SELECT min(s) AS first, max(s) AS last, min(x) AS oldest, max(x) AS newest, count(*) AS rows \
+            "SELECT min(s) AS first, max(s) AS last, min(x) AS oldest, max(x) AS newest, count(*) AS rows, \
+             0 AS first_commit, 0 AS last_commit \
              FROM (SELECT {sequence} AS s, {xid}::text::bigint AS x FROM {} WHERE {} OFFSET 0) new \
              GROUP BY s / {width} ORDER BY 1",
             self.table.name.quoted(),
@@ -161,7 +147,7 @@ impl OpenTable {
         )
     }
 
-    /// Returns the query for one page of a round or of a section, in the order of the sequence column.
+    /// Returns the query for one page of a round or of a section.
     fn page_sql(&self, range: Range<'_>, wanted: Wanted<'_>) -> String {
         let (xid, sequence) = (quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
         let (after, up_to) = (snapshot(range.after), snapshot(range.up_to));
@@ -169,12 +155,12 @@ impl OpenTable {
             None => self.ended_between(&after, &up_to),
             // A large transaction may span many sections, as the oldest one of each. Comparing its id with `=` lets the
             // index on (xid, sequence) go straight to the section's rows. A range of ids would scan all of its rows.
-            Some(Section { sequences, xids, .. }) => format!(
+            Some(Section { places, xids, .. }) => format!(
                 "({xid} = '{oldest}' OR {xid} > '{oldest}' AND {xid} <= '{newest}') AND {sequence} BETWEEN {} AND {} \
                  AND NOT pg_visible_in_snapshot({xid}, {after}) AND {}",
-                sequences.start(),
-                sequences.end(),
-                self.is_visible(&up_to),
+                places.start().1,
+                places.end().1,
+                is_visible(&xid, &up_to),
                 oldest = xids.start(),
                 newest = xids.end(),
             ),
@@ -185,10 +171,14 @@ impl OpenTable {
         // sorting by a scan of an index on the sequence column, which could read the whole table.
         let id =
             names.find(|name| **name == self.table.columns.id).map_or_else(|| "ctid".to_owned(), |id| quote_ident(id));
+        let rows = if range.by_commit {
+            format!("{} ORDER BY waljet_number,", self.rows_by_commit_sql(range, wanted.section))
+        } else {
+            format!("{} WHERE {condition} ORDER BY", self.table.name.quoted())
+        };
         format!(
-            "SELECT {} FROM {} WHERE {condition} ORDER BY {sequence} + 0, {id} OFFSET {} LIMIT {}",
+            "SELECT {} FROM {rows} {sequence} + 0, {id} OFFSET {} LIMIT {}",
             list.join(", "),
-            self.table.name.quoted(),
             wanted.offset,
             wanted.rows
         )
@@ -218,6 +208,40 @@ impl OpenTable {
             }
         }
         Ok(last.filter(|last| text(last, "fingerprint") == self.fingerprint).map(|_| rows))
+    }
+}
+
+/// Returns the condition for the rows of transactions that ended between two snapshots. The column and the snapshots are
+/// given as SQL.
+///
+/// Such a transaction either got its id between the snapshots, or was open in `after` and has ended in `up_to`.
+/// Transactions that are open in both are left out, so that each poll does not scan their index entries again.
+pub(super) fn ended_between(xid: &str, after: &str, up_to: &str) -> String {
+    format!(
+        "({xid} >= pg_snapshot_xmax({after}) AND {xid} < pg_snapshot_xmax({up_to}) OR {xid} = ANY (ARRAY( \
+         SELECT ended FROM pg_snapshot_xip({after}) ended WHERE pg_visible_in_snapshot(ended, {up_to})))) AND {}",
+        is_visible(xid, up_to)
+    )
+}
+
+/// Returns the condition that a snapshot shows the transaction of a row.
+pub(super) fn is_visible(xid: &str, snapshot: &str) -> String {
+    format!("pg_visible_in_snapshot({xid}, {snapshot}) AND {}", is_of_this_cluster(xid))
+}
+
+/// A row restored from another cluster's dump may have a transaction id that this cluster only reaches later, and must not
+/// count as new at that point. Such a row is recognized by its `xmin` being older than the id in its column. The bit mask
+/// tests the sign of that difference, modulo 2^32.
+fn is_of_this_cluster(xid: &str) -> String {
+    format!("(age({xid}::xid)::bigint - age(xmin)) & 2147483648 = 0")
+}
+
+impl PolledTable {
+    /// Returns the condition for the rows that no round after this snapshot reads.
+    #[must_use]
+    pub fn is_before(&self, last: &str) -> String {
+        let xid = quote_ident(&self.xid);
+        format!("pg_visible_in_snapshot({xid}, {}) OR NOT ({})", snapshot(last), is_of_this_cluster(&xid))
     }
 }
 

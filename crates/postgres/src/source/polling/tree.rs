@@ -5,12 +5,13 @@
 //! can include rows of a table that is missing from the query plan, and those rows would be lost. A poll is therefore
 //! only recorded if its snapshot shows the same inheritance tree as was read before the statement began.
 
+use std::collections::BTreeSet;
+
 use waljet_fault::Fault;
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::options::TableName;
-use crate::sql::array_literal;
 
 /// A table with all of its partitions and child tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,20 +58,26 @@ impl InheritanceTree {
     }
 
     /// Returns the condition that the snapshot of a statement shows these trees.
-    pub(super) fn are_unchanged(trees: &[Self]) -> String {
-        let members = array_literal(trees.iter().map(|tree| Some(&*tree.members)));
-        let links = array_literal(trees.iter().map(|tree| Some(&*tree.fingerprint)));
-        format!(
-            "NOT EXISTS (SELECT FROM unnest({members}::text[], {links}::text[]) tree (members, links) WHERE {} <> links)",
-            fingerprint("members::oid[]")
-        )
+    pub(super) fn are_unchanged<'a>(trees: impl Iterator<Item = &'a Self>) -> String {
+        let (mut members, mut links) = (Vec::new(), BTreeSet::new());
+        for tree in trees {
+            members.extend(items(&tree.members));
+            links.extend(items(&tree.fingerprint));
+        }
+        let parents = format!("'{{{}}}'::oid[]", members.join(","));
+        format!("{} = '{{{}}}'", fingerprint(&parents), Vec::from_iter(links).join(","))
     }
+}
+
+/// Returns the items of an array literal that needs no quotes.
+pub(super) fn items(array: &str) -> impl Iterator<Item = &str> {
+    array.trim_matches(['{', '}']).split(',').filter(|item| !item.is_empty())
 }
 
 /// Returns SQL for a text with the OID and `xmin` of each child of `parents`, an SQL array.
 fn fingerprint(parents: &str) -> String {
     format!(
-        "ARRAY(SELECT concat(inhrelid, ':', xmin) FROM pg_inherits \
-           WHERE inhparent = ANY ({parents}) ORDER BY inhrelid, inhparent)::text"
+        "ARRAY(SELECT DISTINCT concat(inhrelid, ':', xmin) COLLATE \"C\" FROM pg_inherits \
+           WHERE inhparent = ANY ({parents}) ORDER BY 1)::text"
     )
 }
