@@ -122,7 +122,7 @@ def test_a_new_handler_gets_the_first_events_of_its_type_before_newer_ones(servi
 
 def test_a_new_consumer_without_a_start_waits_before_it_runs_old_events(service: Service, team: Team) -> None:
     def start_without_option(team: Team) -> list[Process]:
-        variables = {"WORKER_OPTIONS": "{}"}
+        variables = {"WORKER_OPTIONS": json.dumps({"concurrency": 4})}
         return [one.start(program, kinds=["plain"], variables=variables, wait=False) for one, program in team]
 
     with ExitStack() as cleanup:
