@@ -271,4 +271,10 @@ mod tests {
             "the handler panicked: the panic value is not a string"
         );
     }
+
+    #[test]
+    fn a_copy_of_the_servers_message_has_no_value_of_a_row() {
+        let failed = Failed::of("could not bill: invalid input syntax for type integer: \"zq\"");
+        assert_eq!(failed.reason, "could not bill: invalid input syntax for type integer: \"…\"");
+    }
 }
