@@ -96,19 +96,23 @@ impl Redaction {
             let name: String = name.listed().collect();
             return format!("{HIDDEN}: it is not JSON, and has the word {name}, which dead_letter.redact names").into();
         }
-        self.text(payload)
+        if self.hides_all { HIDDEN.into() } else { self.redact_possible(payload, &possible, MAX_NESTING) }
     }
 
     /// Redacts JSON or free text. `levels` is how many more times JSON inside a JSON string is examined.
     fn redact_nested<'a>(&self, text: &'a str, levels: usize) -> Cow<'a, str> {
-        let possible = self.names.possible_in(text);
+        self.redact_possible(text, &self.names.possible_in(text), levels)
+    }
+
+    /// Like [`redact_nested`](Self::redact_nested), with the names that may occur in the text.
+    fn redact_possible<'a>(&self, text: &'a str, possible: &SecretNames, levels: usize) -> Cow<'a, str> {
         let has_url = text.contains(urls::AFTER_SCHEME);
         // Skip the scan if nothing can match. A backslash prevents that, because a JSON escape may hide a name.
         if self.names.is_empty() || possible.is_empty() && !has_url && !text.contains('\\') {
             return text.into();
         }
         match levels {
-            _ if !is_json(text) => free_text::without_values(&urls::without_passwords(text), &possible).into(),
+            _ if !is_json(text) => free_text::without_values(&urls::without_passwords(text), possible).into(),
             0 => HIDDEN.into(),
             _ => self.redact_json(text, levels - 1).into(),
         }

@@ -7,10 +7,12 @@
 mod fields;
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::poll_immediate;
 use serde::Serialize;
 use tokio::time::sleep;
 use waljet_event::{Timestamp, headers, pasted};
@@ -30,6 +32,10 @@ use crate::type_filter::{check_type, names_type};
 
 /// The delay before reconnecting after a lost connection.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+/// How many events, or bytes of payloads, are collected at most while further messages are ready to be read.
+const BATCH_EVENTS: usize = 64;
+const BATCH_BYTES: u64 = 64 << 10;
 
 /// Where to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,13 +90,14 @@ pub struct TailedEvent {
     pub bytes: u64,
 }
 
-/// Calls `each` for every matching event, until the requested count is reached or the process shuts down.
+/// Passes the matching events to `show`, until the requested count is reached or the process shuts down. Events that
+/// arrive together are passed together, but none waits for another.
 pub fn tail<'a>(
     relay: &'a RelayOptions,
     request: TailRequest,
     mut shutdown: Shutdown,
     reporter: &'a dyn Reporter,
-    each: &'a mut dyn FnMut(&TailedEvent) -> Result<(), Failure>,
+    show: &'a mut dyn FnMut(&[TailedEvent]) -> Result<(), Failure>,
 ) -> Job<'a, ()> {
     Box::pin(async move {
         if let Some(warning) = check_type(request.event_type.as_deref())? {
@@ -116,11 +123,24 @@ pub fn tail<'a>(
         let mut shown_count = 0;
         // These flags keep each of the two remarks below from being repeated.
         let (mut is_disconnected, mut has_warned) = (false, false);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut draining = pin!(shutdown.draining());
         while request.count.is_none_or(|count| shown_count < count) {
-            let next = tokio::select! {
-                biased;
-                () = shutdown.draining() => break,
-                next = records.next() => next,
+            let mut next = pin!(records.next());
+            let is_full = batch.len() >= BATCH_EVENTS || bytes >= BATCH_BYTES;
+            let ready = if batch.is_empty() || is_full { None } else { poll_immediate(&mut next).await };
+            if !batch.is_empty() && !matches!(ready, Some(Ok(Some(Record::Message(_))))) {
+                show(&batch)?;
+                batch.clear();
+                bytes = 0;
+            }
+            let next = match ready {
+                Some(next) => next,
+                None => tokio::select! {
+                    biased;
+                    () = &mut draining => break,
+                    next = next => next,
+                },
             };
             let record = match next {
                 Err(fault) if fault.action == Action::Retry => {
@@ -129,7 +149,7 @@ pub fn tail<'a>(
                         reporter.remark(&format!("waiting: {}", fault.summary()));
                     }
                     tokio::select! {
-                        () = shutdown.draining() => break,
+                        () = &mut draining => break,
                         () = sleep(RECONNECT_DELAY) => continue,
                     }
                 }
@@ -148,7 +168,8 @@ pub fn tail<'a>(
             let fields = templates.read(&message);
             if request.matches(&fields) {
                 let left_out = std::mem::take(&mut left_out);
-                each(&TailedEvent { left_out, ..TailedEvent::new(&message, fields, request.redaction.as_ref()) })?;
+                batch.push(TailedEvent { left_out, ..TailedEvent::new(&message, fields, request.redaction.as_ref()) });
+                bytes += message.payload.len() as u64;
                 shown_count += 1;
             } else if request.lacks_field(&fields) && !has_warned {
                 has_warned = true;
@@ -159,7 +180,7 @@ pub fn tail<'a>(
             }
         }
         records.close().await;
-        Ok(())
+        show(&batch)
     })
 }
 

@@ -11,39 +11,77 @@ const MIN_SUFFIX_LENGTH: usize = 5;
 
 /// The names of `dead_letter.redact`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SecretNames(Vec<SecretName>);
+pub(super) struct SecretNames {
+    names: Vec<SecretName>,
+    /// One bit for the last two letters of each name, in the row for the first of them and at the place of the second.
+    endings: [u32; 32],
+}
 
 #[derive(Clone, Debug)]
 struct SecretName {
     lowercase: String,
     /// The words of the name, concatenated.
     joined: String,
+    /// The last eight of its [`letters`], and the bits that they take.
+    end: (u64, u64),
 }
 
 impl SecretNames {
     pub(super) fn new<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
-        let listed = |name: &str| SecretName { lowercase: name.to_ascii_lowercase(), joined: joined(name) };
-        Self(names.into_iter().filter(|name| !name.is_empty()).map(listed).collect())
+        let listed = |name: &str| SecretName {
+            lowercase: name.to_ascii_lowercase(),
+            joined: joined(name),
+            end: letters(name).fold((0, 0), |(end, mask), letter| (end << 8 | u64::from(letter), mask << 8 | 0xff)),
+        };
+        Self::of(names.into_iter().filter(|name| !name.is_empty()).map(listed).collect())
+    }
+
+    fn of(names: Vec<SecretName>) -> Self {
+        let mut endings = [0; 32];
+        for SecretName { end: (end, mask), .. } in &names {
+            if *mask < 0xffff {
+                endings = [u32::MAX; 32];
+            }
+            endings[(end >> 8 & 31) as usize] |= 1 << (end & 31);
+        }
+        Self { names, endings }
+    }
+
+    /// Rules out most texts in one pass without allocating, since `waljet tail` asks this for each header and payload.
+    fn may_occur_in(&self, text: &str) -> bool {
+        let has_end = |last: u64| {
+            self.endings[(last >> 8 & 31) as usize] >> (last & 31) & 1 == 1
+                && self.names.iter().any(|SecretName { end: (end, mask), .. }| last & mask == *end)
+        };
+        let mut last = 0;
+        has_end(last)
+            || letters(text).any(|letter| {
+                last = last << 8 | u64::from(letter);
+                has_end(last)
+            })
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.names.is_empty()
     }
 
     /// Returns the names as they are listed, in lower case.
     pub(super) fn listed(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().map(|listed| listed.lowercase.as_str())
+        self.names.iter().map(|listed| listed.lowercase.as_str())
     }
 
     /// Returns each name as a list of its own.
     pub(super) fn each(&self) -> impl Iterator<Item = Self> {
-        self.0.iter().map(|listed| Self(vec![listed.clone()]))
+        self.names.iter().map(|listed| Self::of(vec![listed.clone()]))
     }
 
     /// A fast prefilter: returns the names whose letters occur in `text`. No other name can match.
     pub(super) fn possible_in(&self, text: &str) -> Self {
+        if !self.may_occur_in(text) {
+            return Self::default();
+        }
         let text = joined(text);
-        Self(self.0.iter().filter(|listed| text.contains(&listed.joined)).cloned().collect())
+        Self::of(self.names.iter().filter(|listed| text.contains(&listed.joined)).cloned().collect())
     }
 
     pub(super) fn has_exactly(&self, name: &str) -> bool {
@@ -53,6 +91,9 @@ impl SecretNames {
     /// Returns whether the value of a name is hidden. A number under a plural name, such as `max_tokens`, is just a
     /// count.
     pub(super) fn hides(&self, name: &str, value: &str) -> bool {
+        if !self.may_occur_in(name) {
+            return false;
+        }
         if self.has_exactly(name) {
             return true;
         }
@@ -61,7 +102,7 @@ impl SecretNames {
         let is_metadata = METADATA_WORDS.contains(&words.last());
         // A listed name must match whole words of `name`, or their plural; a long one may also start inside a word.
         // If `name` ends in a metadata word, as in `token_count`, the match must include that last word.
-        self.0.iter().map(|listed| listed.joined.as_str()).filter(|listed| !listed.is_empty()).any(|listed| {
+        self.names.iter().map(|listed| listed.joined.as_str()).filter(|listed| !listed.is_empty()).any(|listed| {
             words.joined.match_indices(listed).any(|(start, _)| {
                 let end = start + listed.len();
                 let is_plural = !is_number && words.joined[end..].starts_with('s') && words.has_border(end + 1);
@@ -110,6 +151,11 @@ impl Words {
     }
 }
 
+/// Like [`joined`], but only those of ASCII.
+fn letters(text: &str) -> impl Iterator<Item = u8> {
+    text.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter | 0x20)
+}
+
 /// Returns the letters and digits of a text, in lower case.
 fn joined(text: &str) -> String {
     text.chars()
@@ -136,5 +182,16 @@ mod tests {
             assert!(!names.hides(name, "\"x\""), "{name}");
         }
         assert!(!names.hides("max_tokens", "500") && names.hides("sms_token", "500"));
+    }
+
+    #[test]
+    fn the_quick_test_passes_every_text_that_has_the_letters_of_a_name() {
+        for name in ["k", "K9", "pin", "Api-Key", "card_verification_code", "clé", "пароль", "$"] {
+            let names = SecretNames::new(["token", name]);
+            for text in [name.to_owned(), format!("a {name}s"), format!("é{}_", name.to_ascii_uppercase())] {
+                assert!(names.may_occur_in(&text), "{name} in {text}");
+            }
+        }
+        assert!(!SecretNames::new(["token", "credential"]).may_occur_in(r#"{"created": "taken"}"#));
     }
 }

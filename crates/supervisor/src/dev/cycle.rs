@@ -205,9 +205,11 @@ impl DevCycle<'_> {
         let watch = Watch::default();
         let (begin, redaction) = (self.begin, Some(Redaction::of(config)));
         let request = TailRequest { begin, subject: None, aggregate: None, event_type: None, count: None, redaction };
-        let mut show = |event: &TailedEvent| {
-            host.event(event);
-            watch.add(event.sequence);
+        let mut show = |events: &[TailedEvent]| {
+            for event in events {
+                host.event(event);
+                watch.add(event.sequence);
+            }
             Ok(())
         };
         let events = async {

@@ -3,7 +3,6 @@
 use std::io::{self, IsTerminal};
 
 use clap::Args;
-use serde_json::json;
 use waljet_event::Timestamp;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
@@ -67,8 +66,11 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
     if io::stderr().is_terminal() {
         print_note(&format!("following stream {:?}; press Ctrl-C to stop", config.relay.stream.stream));
     }
-    let mut print =
-        |event: &TailedEvent| print_data(&if args.json { format!("{}\n", json!(event)) } else { line(event) });
+    // Serializing cannot fail, because all keys are strings.
+    let json = |event: &TailedEvent| serde_json::to_string(event).unwrap_or_default() + "\n";
+    let mut print = |events: &[TailedEvent]| {
+        print_data(&events.iter().map(|event| if args.json { json(event) } else { line(event) }).collect::<String>())
+    };
     until_stopped(async |shutdown| tail(&config.relay, request, shutdown, &global.terminal(), &mut print).await)?;
     Ok(Exit::Done)
 }
@@ -95,7 +97,7 @@ pub(super) fn line(event: &TailedEvent) -> String {
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
     use clap::Parser;
-    use serde_json::Value;
+    use serde_json::{Value, json};
     use waljet_ops::tail::Fields;
     use waljet_stream::{Message, PackedHeaders};
 
