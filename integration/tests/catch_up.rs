@@ -305,6 +305,21 @@ async fn rows_from_before_the_first_start_are_backfilled_under_load() -> Result<
     rows_from_before(newest().await?).await
 }
 
+/// Reading each message back took as long as publishing it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backfill_writes_its_journal_without_reading_the_stream() -> Result<()> {
+    let rig = newest().await?;
+    sql_on(&rig, &waljet_integration::run_cli(&rig, &["schema", "outbox"]).await?.out).await?;
+    large_transaction(&rig.postgres.url(), 5_000, 10).await?;
+    backfill(&rig).await?;
+    rig.compare().await?.check()?;
+    // A page begins with 1 if it was made from acknowledgements.
+    let sql = "SELECT max(last_sequence), bool_and(get_byte(entries, 0) = 1) FROM waljet.journal_page";
+    let pages = connect(&rig.postgres.url()).await?.query_one(sql, &[]).await?;
+    assert_eq!((pages.get::<_, i64>(0), pages.get::<_, bool>(1)), (5_000, true));
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backfill_that_was_killed_is_not_taken_for_a_finished_one() -> Result<()> {
     let mut rig = newest().await?;

@@ -21,6 +21,7 @@ mod without_slot;
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use waljet_event::Lsn;
@@ -395,6 +396,16 @@ impl ChangeSource for TableSource {
             }
             TableReadState::Ended => std::future::pending().await,
         }
+    }
+
+    fn ready(&mut self) -> Option<Result<Frame, Fault>> {
+        if self.state != TableReadState::Rows {
+            return None;
+        }
+        Some(match self.rows.next(&self.control).now_or_never()? {
+            Ok(change) => Ok(self.frame(change?)),
+            Err(fault) => Err(self.interrupted("reading the table failed").cause(fault)),
+        })
     }
 
     fn report(&mut self, flushed: Lsn) {

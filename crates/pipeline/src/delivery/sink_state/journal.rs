@@ -22,6 +22,10 @@ use crate::delivery::window::WindowEntry;
 use crate::journal::{self, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder, Resume};
 use crate::{Ack, DeadLetter, Opened, OutboundMessage, PublisherMode};
 
+/// The most entries in a plan for `fast` mode. A batch frees the window only at its end, so the source needs the other
+/// half of the window to read on meanwhile.
+const MAX_FAST_PLAN: usize = 2048;
+
 impl SinkState {
     /// Attaches the journal to a newly opened stream, and checks both for lost messages. The outer error ends the task;
     /// the inner one may be retried. Returns `None` if the task is finished first.
@@ -196,6 +200,9 @@ impl SinkState {
             }
             let is_planned = handling == Handling::Send && self.is_unrepeatable(entry);
             let Some(message) = entry.message.as_ref().filter(|_| is_planned) else { break };
+            if self.generation.mode == PublisherMode::Fast && numbers.len() == MAX_FAST_PLAN {
+                break;
+            }
             numbers.push(number);
             let sequence = last + numbers.len() as u64;
             plan.push(&journal::JournalEntry::of(message, entry.dead_letter.is_some(), sequence, time), None);

@@ -44,13 +44,11 @@ pub(in crate::delivery::sink_state) fn same_id() -> Fault {
 impl SinkState {
     /// Handles an acknowledgement that only reports the progress of a batch in `fast` mode, and returns whether it was
     /// one. Such a report has no new sequence. It finishes no entry, because only the end of the batch shows whether
-    /// the batch had duplicates.
+    /// the batch had duplicates, and which sequences its events have. A replay needs to know neither.
     pub(super) fn absorb_progress_report(&mut self, ack: &Ack) -> bool {
         let has_old_sequence = self.stream.as_ref().is_some_and(|stream| ack.sequence <= stream.last_sequence);
-        let is_report = self.generation.mode == PublisherMode::Fast
-            && has_old_sequence
-            && !ack.duplicate
-            && self.identifies_by_position();
+        let is_report =
+            self.generation.mode == PublisherMode::Fast && has_old_sequence && !ack.duplicate && !self.omits_refused;
         self.generation.batch_at = is_report.then(Instant::now);
         if is_report {
             self.status_tracker.progress();
