@@ -91,6 +91,19 @@ async fn a_replay_since_a_time_includes_the_rows_from_before_the_slot() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_copies_of_an_earlier_replay_neither_hide_deleted_rows_nor_count_as_such() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=4).await?;
+    rig.settle(LIMIT).await?;
+    for _ in 0..2 {
+        reports(&rig, "--since 1h --from table --yes", 0, json!({ "published": 4, "partial": false })).await?;
+    }
+    sql_on(&rig, "DELETE FROM outbox WHERE seq = 2").await?;
+    reports(&rig, "--since 1h --from table --yes", 3, json!({ "published": 3, "removed": 1 })).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_strict_replay_fails_for_a_period_without_a_slot() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;

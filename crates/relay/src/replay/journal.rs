@@ -377,6 +377,25 @@ impl Count {
     }
 }
 
+/// Counts the events of a request by time at some sequences. `None` if the journal cannot tell.
+pub(super) async fn count_events(
+    relay: &RelayOptions,
+    request: &ReplayRequest,
+    sequences: RangeInclusive<u64>,
+) -> Result<Option<u64>, Fault> {
+    if !request.aggregates.is_empty() {
+        return Ok(None);
+    }
+    let Some(snapshot) = JournalSnapshot::open(relay).await?.filter(JournalSnapshot::includes_stream) else {
+        return Ok(None);
+    };
+    let (mut reader, selection, mut events) = (snapshot.reader(&sequences), request.filters(), 0);
+    while let Some(entries) = reader.next_entries().await? {
+        events += entries.iter().filter(|entry| selection.may_include(&entry.id, entry.commit_time)).count() as u64;
+    }
+    Ok((reader.unknown() == 0).then_some(events))
+}
+
 /// Counts the periods without a slot that lie within the times of a request, for a replay from the table or the WAL.
 pub(super) async fn count_unread_periods(relay: &RelayOptions, request: &ReplayRequest) -> Result<u64, Fault> {
     let Some(journal) = table(relay, None) else { return Ok(0) };

@@ -15,6 +15,7 @@ use waljet_stream::Message;
 use waljet_stream::reader::{Detail, Record};
 
 use super::ReplayRequest;
+use super::journal::count_events;
 use crate::RelayOptions;
 use crate::journal::{Tables, kept_events};
 
@@ -59,7 +60,8 @@ impl Tally {
         // Without `--since`, begin at `Timestamp(0)`: PostgreSQL's epoch is before every commit.
         let since = request.since.unwrap_or(Timestamp(0));
         let begin = find_commit(&stream, SeekTarget::Time(since)).await?;
-        let end = match request.until {
+        // A search for a time after the newest message would read all copies at the stream's end, only to arrive there.
+        let end = match request.until.filter(|until| stream.bounds.last_at.is_none_or(|last| last >= *until)) {
             Some(until) => find_commit(&stream, SeekTarget::Time(until)).await?.sequence,
             None => stream.bounds.last + 1,
         };
@@ -71,9 +73,13 @@ impl Tally {
                 && stream.clone().with_subjects(">").message(begin.sequence - 1, Detail::Ids).await?.is_none();
         // The sequences of the range for which no message has been seen yet.
         let mut unseen_sequences = end.saturating_sub(begin.sequence);
-        // Shortcut: if the range has as many sequences as the table has rows in it, assume that no row is missing.
-        if unseen_sequences == rows && !lacks_beginning && !request.is_strict {
-            return Ok(true);
+        // Shortcut: if the range has as many events as the table has rows in it, assume that no row is missing. Its
+        // sequences may also have copies or the messages of others, which the journal tells from events without NATS.
+        if !lacks_beginning && !request.is_strict {
+            let in_journal = Box::pin(count_events(config, request, begin.sequence..=end - 1));
+            if unseen_sequences == rows || unseen_sequences > rows && in_journal.await.ok().flatten() == Some(rows) {
+                return Ok(true);
+            }
         }
         let (mut records, selection) = (stream.records(begin.sequence..end, Detail::Headers), request.filters());
         let (mut tables, mut batch) = (Tables::new(config), Vec::new());
