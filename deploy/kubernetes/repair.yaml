@@ -63,7 +63,7 @@ spec:
           secret:
             secretName: waljet-webhooks
             optional: true
-        # For the temporary files of waljet verify.
+        # For the temporary files of a repair and of waljet verify.
         - name: tmp
           emptyDir: {}
 ---

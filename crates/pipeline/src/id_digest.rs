@@ -5,8 +5,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use waljet_event::Lsn;
 
+use crate::IdSet;
+
 /// 128 bits of an event id: small enough to keep millions of ids in memory, and large enough to rule out collisions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IdDigest(u64, u64);
 
 impl IdDigest {
@@ -36,13 +38,23 @@ impl IdDigest {
         subject.hash(&mut hasher);
         Self(self.0, self.1 ^ hasher.finish())
     }
+
+    /// Returns bytes that sort like the digests.
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
+        (u128::from(self.0) << 64 | u128::from(self.1)).to_be_bytes()
+    }
+
+    pub(crate) fn from_bytes(bytes: [u8; 16]) -> Self {
+        let whole = u128::from_be_bytes(bytes);
+        Self((whole >> 64) as u64, whole as u64)
+    }
 }
 
 /// What a catch-up (publishing missing events from the tables) knows about its rows, by the ids of their events.
 #[derive(Debug, Default)]
 pub struct KnownRows {
     /// The rows to skip, even if the stream lacks their events.
-    pub(crate) settled: HashSet<IdDigest>,
+    pub(crate) settled: IdSet,
     /// The rows that are open dead letters. Events before these rows are published, and not parked behind them.
     pub(crate) dead_letters: HashSet<IdDigest>,
 }

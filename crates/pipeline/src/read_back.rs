@@ -14,7 +14,6 @@ mod reader;
 mod search;
 pub(crate) mod watermark;
 
-use std::collections::HashSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ pub use self::lookups::{find_after, find_dead_letters, find_recent, read_copies}
 pub use self::reader::{HeaderReader, MAX_IDS, MAX_REORDERING, OnHeaders, ReadLimits, StreamExtent};
 pub use self::search::{FOREIGN_SEARCH_LIMIT, ReadBackScope, read_back};
 pub use self::watermark::LowWatermark;
-use crate::{IdDigest, as_text};
+use crate::{IdSet, as_text};
 
 /// How the sink recognizes an event among the stored messages, so that it does not publish the event again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,22 +35,21 @@ pub enum Matching {
     #[default]
     Position,
     /// The id: for events that are read from the table, which does not contain their commit LSN. All ids are read
-    /// before the first event is sent; each takes 32 bytes of memory.
+    /// before the first event is sent.
     Id,
     /// The id of a copy that a replay publishes, among the messages since the replay began. The relay publishes to the
     /// same stream, so it counts as shared.
     Copies,
-    /// Like `Copies`, but among all messages, for a replay that resumes an earlier one. Each id takes 32 bytes of
-    /// memory.
+    /// Like `Copies`, but among all messages, for a replay that resumes an earlier one.
     AllCopies,
 }
 
 /// Which events are already stored, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredIds {
-    /// The digests of their ids, combined [`with`](IdDigest::at) their transactions. A message without a position has
-    /// only the digest of its id, on a shared stream [combined](IdDigest::under) with its subject.
-    pub ids: HashSet<IdDigest>,
+    /// The digests of their ids, combined [`with`](crate::IdDigest::at) their transactions. A message without a position has
+    /// only the digest of its id, on a shared stream [combined](crate::IdDigest::under) with its subject.
+    pub ids: IdSet,
     /// Up to which position the stream was read. `None` if it was read completely. Otherwise, later events may be
     /// stored, too, and the next generation must be opened from the first of them.
     pub through: Option<Position>,

@@ -54,8 +54,8 @@ pub use outbox::lookup::RowLookup;
 pub use outbox::readers::{FULL_TARGETS, NAMED_READERS, ReadTargets, reader_positions};
 pub use outbox::retention::{CleanUp, Cleaner, Deletes, OldPartitions, PartitionChanges};
 pub use outbox::row::{
-    RowOptions, RowSession, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
-    reusable_ids, rows_not_stored, wait_for_writers,
+    RowOptions, RowSession, has_copied_rows, has_reusable_ids, may_reuse_xids, repeated_id, reusable_ids,
+    rows_not_stored, wait_for_writers,
 };
 pub use outbox::sample::{SampledColumn, TableSample};
 pub use outbox::scan::{OutboxScan, RowTime, ScanOptions, ScannedRow, TableScan};

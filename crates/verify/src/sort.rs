@@ -7,12 +7,12 @@ use std::collections::binary_heap::PeekMut;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt;
 
 use prost::Message;
 use waljet_fault::Fault;
 use waljet_job::{Progress, halt};
+use waljet_pipeline::temporary_file::{self, directories};
 
 use super::entry::SortEntry;
 use super::pace;
@@ -112,7 +112,7 @@ impl Sorter {
     fn write_run(&mut self) -> io::Result<()> {
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(temporary_file(&directories())?.0),
+            none => none.insert(temporary_file::create(&directories())?.0),
         };
         self.index.sort_unstable_by_key(|(key, _)| *key);
         let start = file.stream_position()?;
@@ -161,33 +161,10 @@ fn read_record(run: &mut impl Read, record: &mut Vec<u8>) -> io::Result<()> {
     run.read_exact(record)
 }
 
-/// Returns the directories in which to try to create the file. `/var/tmp` comes first, because many systems keep `/tmp`
-/// in memory. In a read-only container, only `/dev/shm` may be writable.
-fn directories() -> Vec<PathBuf> {
-    match std::env::var_os("TMPDIR").filter(|directory| !directory.is_empty()) {
-        Some(directory) => vec![directory.into()],
-        None => ["/var/tmp", "/tmp", "/dev/shm"].map(PathBuf::from).into(),
-    }
-}
-
-/// Creates a file in the first writable directory, and removes its name, so that it disappears however the process
-/// ends.
-fn temporary_file(directories: &[PathBuf]) -> io::Result<(File, &Path)> {
-    let mut last_error = io::ErrorKind::NotFound.into();
-    for directory in directories {
-        let path = directory.join(format!("waljet-verify-{:016x}", fastrand::u64(..)));
-        match File::options().read(true).write(true).create_new(true).mode(0o600).open(&path) {
-            Ok(file) => return std::fs::remove_file(path).map(|()| (file, directory.as_path())),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
-}
-
 /// Describes a failure of the temporary file. It creates another one, only to find out which directory is in use.
 fn failed(error: impl Into<io::Error>) -> Fault {
     let directories = directories();
-    let what = match temporary_file(&directories) {
+    let what = match temporary_file::create(&directories) {
         Ok((_, directory)) => format!("could not use a temporary file in {directory:?}"),
         Err(_) => format!("could not create a temporary file in any of the directories {directories:?}"),
     };
@@ -200,14 +177,6 @@ fn failed(error: impl Into<io::Error>) -> Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_directory_that_is_not_writable_is_skipped() {
-        // Not even root can create a file in these two.
-        let directories = ["/proc".into(), "/dev/null".into(), std::env::temp_dir()];
-        assert_eq!(temporary_file(&directories).unwrap().1, directories[2]);
-        assert!(temporary_file(&directories[..2]).is_err());
-    }
 
     #[test]
     fn all_records_come_back_in_order_with_and_without_a_file() {

@@ -94,7 +94,7 @@ impl ServerFixture {
     async fn read_back(&self, from: u64, matching: Matching) -> (HashSet<IdDigest>, Option<Missing>) {
         let (stored, report) = self.read(from, matching).await;
         assert_eq!((report.found, stored.through), (stored.ids.len() as u64, None));
-        (stored.ids, report.missing)
+        (stored.ids.iter().collect(), report.missing)
     }
 
     /// Returns how many messages a read-back needs after it has found the tail.
@@ -119,7 +119,7 @@ async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
     assert_eq!(server.read_back(5, Matching::Id).await, ([id(0)].into(), None));
     let info = server.api.state(STREAM).await.unwrap();
     let (copies, report) = read_copies(&mut server.scan(&info), 6).await.unwrap();
-    assert_eq!((copies.ids, report.found, report.messages), ([id(7), id(8)].into(), 2, 2));
+    assert_eq!((copies.ids, report.found, report.messages), ([id(7), id(8)].into_iter().collect(), 2, 2));
     assert!(!report.took.is_zero());
     let found = find_after(&mut server.scan(&info), &[id(1), id(3), id(0)].into(), 1).await;
     assert_eq!(found.unwrap(), HashMap::from([(id(3), 3), (id(0), 5)]));
@@ -139,7 +139,7 @@ async fn only_an_event_on_the_same_timeline_can_have_overtaken_the_tail() {
     let (info, tail) = info_and_tail(&server.api, STREAM, &SPACE.into()).await.unwrap();
     let scope = ReadBackScope { from: position(3), matching: Matching::Id, ..tail.scope() };
     let (stored, _) = read_back(&mut server.scan(&info), scope).await.unwrap();
-    assert_eq!(stored.ids, [id(4)].into());
+    assert_eq!(stored.ids, [id(4)].into_iter().collect());
 }
 
 #[tokio::test]

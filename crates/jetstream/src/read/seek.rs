@@ -6,7 +6,7 @@
 //! This file also lists the stored events for a *catch-up*, in which the relay publishes from the outbox table the
 //! events that the stream lacks.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use async_nats::Client;
@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use waljet_event::{Position, SubjectSpace, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_word};
-use waljet_pipeline::IdDigest;
 use waljet_pipeline::read_back::{ReadBackScope, read_back};
+use waljet_pipeline::{IdDigest, IdSet};
 use waljet_stream::stored_subjects;
 
 use crate::connect::api::JetStreamApi;
@@ -36,24 +36,25 @@ const FILTER_LISTS_SINCE: Version = (2, 10, 0);
 /// The first version that is not known to skip messages for a consumer with a list of filters.
 const RELIABLE_FILTER_LISTS_SINCE: Version = (2, 14, 7);
 
-/// Reads the ids of all events at or past a position in the WAL. Each takes 32 bytes of memory.
+/// Reads the ids of all events at or past a position in the WAL.
 pub async fn ids_since(
     client: &Client,
     nats: &NatsOptions,
     (stream, space): (&str, &SubjectSpace),
     from: &Position,
-) -> Result<HashSet<IdDigest>, Fault> {
+) -> Result<IdSet, Fault> {
     let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let (info, tail) = info_and_tail(&api, stream, space).await?;
     let scope = ReadBackScope { from: *from, matching: Matching::Id, ..tail.scope() };
     Ok(read_back(&mut HeaderScan::new(&api, stream, space, &info), scope).await?.0.ids)
 }
 
-/// Reads the positions and commit times of all events of the stream, by id.
+/// Reads the positions and commit times of the stream's events with the `wanted` ids.
 pub async fn commits(
     client: &Client,
     nats: &NatsOptions,
     (stream, space): (&str, &SubjectSpace),
+    wanted: &IdSet,
 ) -> Result<HashMap<IdDigest, (Position, Timestamp)>, Fault> {
     let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info = api.state(stream).await?;
@@ -61,7 +62,7 @@ pub async fn commits(
     let mut take = |message: &StoredHeaders| {
         // `late` is the position of a retried dead letter.
         let position = message.position.or(message.late);
-        commits.extend(message.id.zip(position.zip(message.commit_time)));
+        commits.extend(message.id.filter(|id| wanted.contains(id)).zip(position.zip(message.commit_time)));
         ControlFlow::Continue(())
     };
     HeaderScan::new(&api, stream, space, &info).read_from(1, &mut take).await?;

@@ -1,7 +1,7 @@
 //! Turns the headers that a read-back reads into the set of stored events, and finds out whether that set is complete.
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::{BinaryHeap, HashSet, VecDeque};
+use std::collections::{BinaryHeap, VecDeque};
 
 use waljet_event::{History, Position};
 
@@ -9,7 +9,7 @@ use super::headers::StoredHeaders;
 use super::reader::{MAX_IDS, ReadLimits, StreamExtent};
 use super::watermark::after;
 use super::{Matching, Missing};
-use crate::{IdDigest, StoredIds};
+use crate::{IdDigest, IdSet, StoredIds};
 
 /// Collects the ids of stored events, and tracks up to which position the collection is complete.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ pub(super) struct IdCollector {
     max_ids: usize,
     max_without_position: usize,
     max_reordering: usize,
-    pub(super) ids: HashSet<IdDigest>,
+    pub(super) ids: IdSet,
     /// The most recent ids without a usable position. The flag is `true` for messages from a relay, such as another
     /// version, and `false` for other publishers.
     without_position: VecDeque<(IdDigest, bool)>,
@@ -70,7 +70,7 @@ impl IdCollector {
             max_ids,
             max_without_position: MAX_IDS,
             max_reordering,
-            ids: HashSet::new(),
+            ids: IdSet::default(),
             without_position: VecDeque::new(),
             dropped_relay_ids: false,
             latest: BinaryHeap::new(),

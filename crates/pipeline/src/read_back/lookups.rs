@@ -11,7 +11,7 @@ use super::ReadBack;
 use super::headers::StoredHeaders;
 use super::reader::{HeaderReader, MAX_IDS, OnHeaders, StreamExtent, find_lower_bound};
 use crate::dead_letter::LetterSearch;
-use crate::{IdDigest, StoredIds};
+use crate::{IdDigest, IdSet, StoredIds};
 
 /// Reads which copies (old events that a replay has published again) are stored after a sequence.
 ///
@@ -19,7 +19,7 @@ use crate::{IdDigest, StoredIds};
 ///
 /// A request failed. The stream must then be read back again before anything is published.
 pub async fn read_copies(reader: &mut impl HeaderReader, after: u64) -> Result<(StoredIds, ReadBack), Fault> {
-    let (began, mut ids) = (Instant::now(), HashSet::new());
+    let (began, mut ids) = (Instant::now(), IdSet::default());
     let mut take = |message: &StoredHeaders, _: &str| {
         ids.extend(message.copy);
         ControlFlow::Continue(())

@@ -24,8 +24,8 @@ use crate::restore::catch_up::{
     RetainedRange, RowAge, RowId, Rows, ServerState, SlotPosition, TableSnapshot,
 };
 use crate::{
-    BrokerView, Checkpoint, Confirmed, DeadLetterState, DeadLetters, IdDigest, KnownRows, SourceChange, StreamMark,
-    Visible,
+    BrokerView, Checkpoint, Confirmed, DeadLetterState, DeadLetters, IdDigest, IdSet, KnownRows, SourceChange,
+    StreamMark, Visible,
 };
 
 /// How long a step on a server takes, so that a crash can come between any two steps.
@@ -269,13 +269,13 @@ impl Rows for Repair {
         Ok(false)
     }
 
-    async fn ids_in_tables(&self, stored: &Visible) -> Result<HashSet<IdDigest>, Fault> {
+    async fn ids_in_tables(&self, stored: &Visible) -> Result<IdSet, Fault> {
         tokio::time::sleep(REQUEST_LATENCY).await;
         Ok(self.rows_not_in(Some(stored)).iter().map(|id| IdDigest::of(id)).collect())
     }
 
-    async fn ids_stored(&self, from: &Position) -> Result<HashSet<IdDigest>, Fault> {
-        Ok(&self.broker.ids() | &self.dead_letters.load(from, true).await?.ids)
+    async fn ids_stored(&self, from: &Position) -> Result<IdSet, Fault> {
+        Ok(self.broker.ids().into_iter().chain(self.dead_letters.load(from, true).await?.ids).collect())
     }
 
     async fn ids_in_slot(&self, slot: &KeptSlot, each: impl FnMut(IdDigest)) -> Result<(), Fault> {

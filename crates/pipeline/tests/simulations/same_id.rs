@@ -122,7 +122,7 @@ struct OnOpen<F>(SimulatedSink, F);
 
 /// Returns a sink whose first read-back finds these ids.
 fn read_back_once(sink: SimulatedSink, ids: HashSet<IdDigest>) -> impl Sink {
-    let mut ids = Some(ids);
+    let mut ids = Some(ids.into_iter().collect());
     OnOpen(sink, move |opened: Opened| match ids.take() {
         Some(ids) => {
             let read_back = ReadBack { missing: None, ..opened.read_back };

@@ -8,7 +8,7 @@
 
 pub(crate) mod order;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_event::Timestamp;
 use waljet_fault::{Code, Fault};
-use waljet_pipeline::{ColumnZone, EventIds, IdDigest, Visible};
+use waljet_pipeline::{ColumnZone, Visible};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::control_connection::long_read::LongRead;
@@ -69,19 +69,6 @@ pub struct RowOptions {
     pub zone: ColumnZone,
     /// The column with the row's transaction, and the transactions that are certainly stored, if both are known.
     pub stored: Option<(String, Visible)>,
-}
-
-/// Reads the event ids of the published rows that are not certainly stored.
-pub fn ids_not_stored<'a>(
-    options: &'a RowOptions,
-    event_ids: &'a EventIds,
-    filter: Option<&'a str>,
-) -> BoxFuture<'a, Result<HashSet<IdDigest>, Fault>> {
-    Box::pin(async move {
-        let mut ids = HashSet::new();
-        options.ids(filter.unwrap_or("true"), |id| _ = ids.insert(IdDigest::of(&event_ids.event_id(id)))).await?;
-        Ok(ids)
-    })
 }
 
 /// Reads id and time of the rows that are not certainly stored.

@@ -7,7 +7,6 @@
 //! `owned_by` then adds the *recovery lock*, which keeps other relays from catching up at the same time. A relay that
 //! polls the tables has no slot, and uses its lease as that lock.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use waljet_pipeline::poll::LeaseClaim;
 use waljet_pipeline::restore::catch_up::{
     Compare, KeptSlot, RecoveryBackend, ServerState, SlotPosition, TableSnapshot,
 };
-use waljet_pipeline::{IdDigest, OutboxTable, ReplaySelection, SurveyedEvent, Visible, survey};
+use waljet_pipeline::{IdDigest, IdSet, OutboxTable, ReplaySelection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::coverage::reject_switch;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};
@@ -236,8 +235,8 @@ impl<Lock> RecoveryServers<Lock> {
 
     /// Returns the ids of the events that a routing rule drops, so that a dry run does not count them as missing.
     /// Outside a dry run, the set is empty.
-    pub(super) async fn dropped_events(&self, stored: Option<&Visible>) -> Result<HashSet<IdDigest>, Fault> {
-        let mut dropped = HashSet::new();
+    pub(super) async fn dropped_events(&self, stored: Option<&Visible>) -> Result<IdSet, Fault> {
+        let mut dropped = IdSet::default();
         if self.is_dry_run && self.config.route.drops_events() {
             let mut source = TableSource::preview(&self.config.source.connect, &self.table_rows(stored)).await?;
             let all = ReplaySelection { to: source.end(), ..ReplaySelection::default() };

@@ -20,11 +20,13 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::journal::{Head, TableLimits};
 use waljet_pipeline::restore::catch_up::{KeptSlot, KnownId, Missing, RetainedRange, RowAge, RowId, Rows};
-use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, ReplaySelection, SurveyedEvent, Visible, survey};
+use waljet_pipeline::{
+    BrokerView, DeadLetters, EventIds, IdDigest, IdSet, ReplaySelection, SurveyedEvent, Visible, survey,
+};
 use waljet_postgres::slot::LONG_CREATE_TIMEOUT;
 use waljet_postgres::{
-    RowOptions, RowSession, SharedControlConnection, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored,
-    may_reuse_xids, repeated_id, reusable_ids, wait_for_writers,
+    RowOptions, RowSession, SharedControlConnection, end_of_wal, has_copied_rows, has_reusable_ids, may_reuse_xids,
+    repeated_id, reusable_ids, wait_for_writers,
 };
 
 use super::backend::RecoveryServers;
@@ -44,6 +46,14 @@ struct TableQuery<'a> {
     xid_column: Option<&'a str>,
     /// SQL condition for rows that are events. Other rows are excluded by the publication, or predate this relay.
     filter: Option<&'a str>,
+}
+
+impl TableQuery<'_> {
+    /// Calls `each` with the event of every row.
+    async fn events(&self, mut each: impl FnMut(IdDigest)) -> Result<(), Fault> {
+        let each_row = |row_id: &str| each(IdDigest::of(&self.event_ids.event_id(row_id)));
+        Box::pin(self.rows.ids(self.filter.unwrap_or("true"), each_row)).await
+    }
 }
 
 /// What a catch-up needs to know about a dead letter.
@@ -228,9 +238,9 @@ impl<O> Rows for RecoveryServers<O> {
         if open.is_empty() {
             return Ok(open);
         }
-        let mut open_with_row = HashSet::new();
-        for TableQuery { rows, event_ids, filter, .. } in self.outbox_tables(stored) {
-            open_with_row.extend(ids_not_stored(&rows, &event_ids, filter).await?.intersection(&open));
+        let mut open_with_row = HashSet::<IdDigest>::new();
+        for table in self.outbox_tables(stored) {
+            table.events(|id| open_with_row.extend(open.get(&id))).await?;
         }
         Ok(open_with_row)
     }
@@ -258,21 +268,21 @@ impl<O> Rows for RecoveryServers<O> {
     }
 
     /// Returns the event ids of all rows that are not visible in `stored`.
-    async fn ids_in_tables(&self, stored: &Visible) -> Result<HashSet<IdDigest>, Fault> {
+    async fn ids_in_tables(&self, stored: &Visible) -> Result<IdSet, Fault> {
         // A transaction that is still open may have written a row while the publication lacked the table. The slot will
         // never send that row, so it has to be committed before the table is read.
         let names: Vec<_> = self.read_tables().map(|(_, (_, name))| name).collect();
         wait_for_writers(&self.config.source.connect, &names, LONG_CREATE_TIMEOUT).await?;
-        let mut ids = HashSet::new();
-        for TableQuery { rows, event_ids, filter, .. } in self.outbox_tables(Some(stored)) {
-            ids.extend(ids_not_stored(&rows, &event_ids, filter).await?);
+        let mut ids = IdSet::default();
+        for table in self.outbox_tables(Some(stored)) {
+            table.events(|id| ids.insert(id)).await?;
         }
         Ok(ids)
     }
 
     /// Returns the events from a position on that are safe: in the stream, or in the store of dead letters.
-    async fn ids_stored(&self, from: &Position) -> Result<HashSet<IdDigest>, Fault> {
-        let mut ids = HashSet::new();
+    async fn ids_stored(&self, from: &Position) -> Result<IdSet, Fault> {
+        let mut ids = IdSet::default();
         if self.has_stream {
             let client = waljet_jetstream::connect(&self.config.nats).await?;
             ids = waljet_jetstream::ids_since(&client, &self.config.nats, self.subjects(), from).await?;
@@ -340,8 +350,13 @@ impl<O> Rows for RecoveryServers<O> {
         if tables_with_reusable_ids.is_empty() {
             return Ok(());
         }
+        // Usually, only the rows since the last checkpoint are in question.
+        let mut wanted = IdSet::default();
+        for TableQuery { rows, event_ids, .. } in &tables_with_reusable_ids {
+            rows.ids("true", |row_id| wanted.insert(IdDigest::of(&event_ids.event_id(row_id)))).await?;
+        }
         let client = waljet_jetstream::connect(&self.config.nats).await?;
-        let commits_in_stream = waljet_jetstream::commits(&client, &self.config.nats, self.subjects()).await?;
+        let commits_in_stream = waljet_jetstream::commits(&client, &self.config.nats, self.subjects(), &wanted).await?;
         for TableQuery { rows, event_ids, .. } in tables_with_reusable_ids {
             let look_up_in_stream = |row_id: &str, created_at| {
                 let event = IdDigest::of(&event_ids.event_id(row_id));

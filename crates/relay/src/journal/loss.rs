@@ -3,8 +3,6 @@
 //! It compares the stream with the journal, PostgreSQL's index of published events. The journal's head says which
 //! sequences it covers, from the floor to the end. The checkpoint is the relay's record of how far it has published.
 
-use std::collections::HashSet;
-
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
 use waljet_jetstream::StreamOfJournal;
@@ -12,7 +10,7 @@ use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::journal::{Head, Journal, JournalReader, JournaledStream};
 use waljet_pipeline::restore;
 use waljet_pipeline::restore::{can_refill, consumed_or_lost};
-use waljet_pipeline::{IdDigest, StreamMark};
+use waljet_pipeline::{IdDigest, IdSet, StreamMark};
 
 use super::{table, usable_head};
 use crate::takeover::stream_state;
@@ -96,7 +94,7 @@ pub(crate) async fn count_lost_events(
     (journal, head): (&dyn Journal, &Head),
     history: Option<History>,
 ) -> Result<u64, Fault> {
-    let mut stored = HashSet::new();
+    let mut stored = IdSet::default();
     if let Some(history) = history {
         let (client, stream) = (waljet_jetstream::connect(&config.nats).await?, &config.stream);
         let from = Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 };

@@ -129,17 +129,17 @@ impl SourceSearch<'_> {
         })
     }
 
-    /// Reads the selected rows. Returns their events, and the number of rows that can never be published.
-    pub(super) async fn read_table(self) -> Result<(Vec<CandidateEvent>, u64), Fault> {
+    /// Reads the selected rows. Passes their events to `take`, and returns the number of rows that can never be published.
+    pub(super) async fn read_table(self, mut take: impl FnMut(CandidateEvent)) -> Result<u64, Fault> {
         let (mut source, _) = TableSource::replay(&self.rows()?).await?;
-        let (selection, mut events) = (ReplaySelection { to: source.end(), ..ReplaySelection::default() }, Vec::new());
+        let selection = ReplaySelection { to: source.end(), ..ReplaySelection::default() };
         let each = |found: SurveyedEvent<'_>| {
             if let SurveyedEvent::Event(message) = found {
-                events.push(CandidateEvent::of(message));
+                take(CandidateEvent::of(message));
             }
         };
         let counts = Box::pin(survey(&mut source, self.config.message_options(), &selection, each, |_| {})).await?;
-        Ok((events, counts.refused))
+        Ok(counts.refused)
     }
 
     async fn in_table(self) -> Result<Found, Fault> {
@@ -147,8 +147,9 @@ impl SourceSearch<'_> {
         // A copy may keep its original id only if the relay is known to have published the event. So in that case, read
         // the selected events in advance: `published::restrict` later drops the unpublished ones from these
         // `candidates`. `refused` counts the rows that can never be published.
-        let (candidates, refused) =
-            if self.ids == CopyIds::Original { self.read_table().await? } else { (Vec::new(), 0) };
+        let mut candidates = Vec::new();
+        let refused =
+            if self.ids == CopyIds::Original { self.read_table(|event| candidates.push(event)).await? } else { 0 };
         let rows = self.rows()?;
         let (source, events) = TableSource::replay(&rows).await?;
         // Pin the upper bound to the present, so that a resumed run excludes later commits too. A request by id needs

@@ -2,8 +2,6 @@
 //! counts the events in it. A range by time has no LSN to compare with the slot, so it is checked against the stream
 //! and, if that is not conclusive, against the rows of the outbox table.
 
-use std::collections::HashSet;
-
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
@@ -11,7 +9,7 @@ use waljet_jetstream::SeekTarget;
 use waljet_job::halt;
 use waljet_pipeline::error::POSITION_UNCLEAR;
 use waljet_pipeline::locate::Bound;
-use waljet_pipeline::{IdDigest, ReplaySelection, SurveyedEvent, survey};
+use waljet_pipeline::{IdDigest, IdSet, ReplaySelection, SurveyedEvent, survey};
 use waljet_postgres::error::{COLUMN_MISSING, PRIVILEGE, REPLAY_WINDOW};
 use waljet_postgres::{ReplaySource, SourceOptions, end_of_wal, identify, slot, timeline_start};
 
@@ -44,16 +42,16 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
         for bound in request.from_lsn.into_iter().chain(request.to_lsn) {
             check_history(relay, bound, request.from).await?;
         }
-        // If it is unclear whether the WAL reaches back far enough, `unseen_rows` gets the table's rows in the range.
-        // Each event in the WAL removes its row, so any row that remains is missing from the WAL.
-        let (mut coverage, mut unseen_rows) = (SlotCoverage::Complete, HashSet::new());
+        // If it is unclear whether the WAL reaches back far enough, `rows` gets the table's rows in the range, and
+        // `in_wal` the events that the WAL has.
+        let (mut coverage, mut rows, mut in_wal) = (SlotCoverage::Complete, IdSet::default(), IdSet::default());
         if let (None, Some(since)) = (request.from_lsn, request.since) {
             let slot_start = slot_start_if_covering(relay, since).await?.ok_or_else(|| too_old_fault(relay))?;
             request.from_lsn = Some(Bound::Lsn(slot_start));
             if !has_earlier_event(relay, slot_start, since).await? {
                 // The table is read first, so that all its rows are committed before the end of the WAL.
                 match ids_in_table(search).await? {
-                    Some(rows) => unseen_rows = rows,
+                    Some(ids) => rows = ids,
                     None => coverage = SlotCoverage::Unknown,
                 }
             }
@@ -61,14 +59,14 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
             coverage = SlotCoverage::Unknown;
         }
         let end = end_of_wal(&config.source.connect).await?;
-        if !unseen_rows.is_empty() && (request.until.is_some() || request.to_lsn.is_some()) {
+        if !rows.is_empty() && (request.until.is_some() || request.to_lsn.is_some()) {
             // A row that was written within the range may have been committed after its end. It is not missing from
             // the WAL, so look for it up to the WAL's end.
             let open_ended = selection(&ReplayRequest { until: None, to_lsn: None, ..request.clone() }, end);
             let mut wal = Box::new(ReplaySource::new(config.source.clone(), request.from_lsn.map(Bound::lsn), end));
             let each = |found: SurveyedEvent<'_>| {
                 if let SurveyedEvent::Event(message) = found {
-                    unseen_rows.remove(&IdDigest::of(&message.id));
+                    in_wal.insert(IdDigest::of(&message.id));
                 }
             };
             Box::pin(survey(&mut *wal, config.message_options(), &open_ended, each, drop)).await?;
@@ -85,15 +83,15 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
         let mut candidates = Vec::new();
         let each = |found: SurveyedEvent<'_>| {
             let SurveyedEvent::Event(message) = found else { return };
-            if !unseen_rows.is_empty() {
-                unseen_rows.remove(&IdDigest::of(&message.id));
+            if !rows.is_empty() {
+                in_wal.insert(IdDigest::of(&message.id));
             }
             if ids == CopyIds::Original {
                 candidates.push(CandidateEvent::of(message));
             }
         };
         let survey = survey(&mut *kept, config.message_options(), &selection, each, show).await?;
-        if !unseen_rows.is_empty() {
+        if rows.iter().any(|id| !in_wal.contains(&id)) {
             coverage = SlotCoverage::LacksRows;
         }
         let slot = kept.slot().unwrap_or(&config.source.slot).to_owned();
@@ -172,12 +170,13 @@ async fn has_earlier_event(relay: &RelayOptions, slot_start: Lsn, since: Timesta
 }
 
 /// Returns the ids of the rows that a request selects. `None` if no table can be queried for them.
-async fn ids_in_table(search: SourceSearch<'_>) -> Result<Option<HashSet<IdDigest>>, Fault> {
+async fn ids_in_table(search: SourceSearch<'_>) -> Result<Option<IdSet>, Fault> {
     if search.relay.outbox.tables.is_empty() {
         return Ok(None);
     }
-    match search.read_table().await {
-        Ok((events, _)) => Ok(Some(events.iter().map(|event| event.id).collect())),
+    let mut ids = IdSet::default();
+    match search.read_table(|event| ids.insert(event.id)).await {
+        Ok(_) => Ok(Some(ids)),
         Err(fault) if fault.code == COLUMN_MISSING || fault.code == PRIVILEGE => Ok(None),
         Err(fault) => Err(fault),
     }

@@ -184,11 +184,11 @@ impl DeadLetterTracker {
     /// Returns whether an event has already become a dead letter, in this process or in another.
     pub(crate) fn contains(&self, entry: &WindowEntry) -> bool {
         let Position { commit_lsn, ordinal, .. } = entry.position;
-        let is_in = |ids: &HashSet<IdDigest>| !ids.is_empty() && entry.id_digest().is_some_and(|id| ids.contains(&id));
+        let (letters, settled) = (&self.known.ids, &self.rows_to_come.settled);
         entry.dead_letter.is_none()
             && (self.known.places.contains(&(commit_lsn, ordinal, entry.commit_time))
-                || is_in(&self.known.ids)
-                || is_in(&self.rows_to_come.settled))
+                || !(letters.is_empty() && settled.is_empty())
+                    && entry.id_digest().is_some_and(|id| letters.contains(&id) || settled.contains(&id)))
     }
 
     /// Returns whether publishing is held up by the store: it is not loaded yet, or has yet to accept a new dead

@@ -373,7 +373,8 @@ fn a_stored_id_counts_for_one_event_of_its_transaction_even_if_it_was_trimmed() 
     state.receive([SourceItem::Message(Arc::new(message(at(20), " 20 "))), refused_row(30, too_large())]);
     let entries = [0, 1, 2].map(|number| state.window.get(number).unwrap());
     let held = |stored: &StoredIds| entries.map(|entry| stored.contains(entry));
-    let ids = [IdDigest::of("10").at(Lsn(10)), IdDigest::of("20").at(Lsn(20)), IdDigest::of("row")].into();
+    let ids =
+        [IdDigest::of("10").at(Lsn(10)), IdDigest::of("20").at(Lsn(20)), IdDigest::of("row")].into_iter().collect();
     let mut stored = StoredIds { ids, ..StoredIds::default() };
     assert_eq!(held(&stored), [true; 3]);
     entries.iter().for_each(|entry| stored.remove(entry));

@@ -6,8 +6,6 @@
 //! called *settled*; and those whose ids are in the stream. A row is *in doubt* if nothing shows whether it was
 //! published.
 
-use std::collections::HashSet;
-
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, hint};
@@ -16,7 +14,7 @@ use super::settled::JournalEvidence;
 use super::{InDoubt, Missing, Rows, retained_range, rows};
 use crate::error::CATCH_UP;
 use crate::journal::{Head, Journal};
-use crate::{Checkpoint, IdDigest, Visible};
+use crate::{Checkpoint, IdSet, Visible};
 
 impl Missing {
     /// Counts the rows that the snapshot `known` does not show, and that are neither `settled` nor stored.
@@ -24,7 +22,7 @@ impl Missing {
         backend: &impl Rows,
         history: History,
         known: Option<&Visible>,
-        settled: &HashSet<IdDigest>,
+        settled: &IdSet,
     ) -> Result<Self, Fault> {
         let commit_lsn = known.map_or(Lsn::ZERO, |known| known.after);
         let stored = backend.ids_stored(&Position { history, commit_lsn, ordinal: 0 }).await?;
@@ -89,7 +87,7 @@ impl Forecast<'_> {
         };
         let Some((journal, head)) = journal else {
             rows::check_comparable(backend, known.as_ref()).await?;
-            return Missing::count(backend, history, known.as_ref(), &HashSet::new()).await;
+            return Missing::count(backend, history, known.as_ref(), &IdSet::default()).await;
         };
         let mut evidence = JournalEvidence::read(journal, head).await?;
         // A snapshot that cannot be trusted by itself can still help to classify rows, together with the journal.
@@ -100,7 +98,7 @@ impl Forecast<'_> {
         // Rows in doubt are reported separately (`Halt`), counted as missing (`Publish`), or left out (`Skip`).
         let rows_in_doubt = if self.in_doubt == InDoubt::Halt { classified.in_doubt.len() as u64 } else { 0 };
         if self.in_doubt != InDoubt::Publish {
-            classified.settled.extend(classified.in_doubt.into_keys());
+            classified.settled.extend(classified.in_doubt.iter());
         }
         Ok(Missing { rows_in_doubt, ..Missing::count(backend, history, known.as_ref(), &classified.settled).await? })
     }

@@ -10,8 +10,6 @@
 //! `known` is an earlier PostgreSQL snapshot whose rows all count as published. A *move* means that the database was
 //! restored into another cluster, together with its checkpoint. The second half is [`Recovery::run`].
 
-use std::collections::HashSet;
-
 use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Fault, Remedy};
@@ -28,7 +26,7 @@ use crate::error::CATCH_UP;
 use crate::journal::Recorder;
 use crate::poll::POLLED;
 use crate::{
-    BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, KnownRows, Replace, StoredEvent, StreamMark,
+    BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdSet, KnownRows, Replace, StoredEvent, StreamMark,
     Visible,
 };
 
@@ -302,7 +300,7 @@ impl InitialState {
         backend: &mut impl RecoveryBackend,
         mut evidence: JournalEvidence<'_>,
         known: Option<&Visible>,
-    ) -> Result<HashSet<IdDigest>, Fault> {
+    ) -> Result<IdSet, Fault> {
         // After a move, use the checkpoint as it was stored, because `start` has dropped its snapshot.
         let snapshot_source = if self.has_moved() { &self.stored } else { &self.start };
         if self.has_lost_letters() {
@@ -322,9 +320,9 @@ impl InitialState {
         backend: &impl RecoveryBackend,
         catch_up: &TableCatchUp,
         known: Option<&Visible>,
-    ) -> Result<HashSet<IdDigest>, Fault> {
+    ) -> Result<IdSet, Fault> {
         match self.options.compare {
-            Compare::Chosen => Ok(HashSet::new()),
+            Compare::Chosen => Ok(IdSet::default()),
             // Failing as below would block the relay, because nothing else may run until this backfill has ended. So
             // treat the rows outside the snapshot as in doubt, which lets the operator decide about them.
             Compare::ChosenAfterExpiry if known.is_none() => {
@@ -333,7 +331,7 @@ impl InitialState {
                     ClassifiedRows::by_snapshot(backend, snapshot, self.server_state.server.history).await?;
                 classified.decide(&backend.table_names(), self.options.in_doubt, Remedy::CatchUp)
             }
-            _ => rows::check_comparable(backend, known).await.map(|()| HashSet::new()),
+            _ => rows::check_comparable(backend, known).await.map(|()| IdSet::default()),
         }
     }
 
@@ -342,7 +340,7 @@ impl InitialState {
         &self,
         backend: &impl RecoveryBackend,
         known: Option<&Visible>,
-        settled: &HashSet<IdDigest>,
+        settled: &IdSet,
     ) -> Result<Option<String>, Fault> {
         if backend.has_order() {
             return Ok(None);
@@ -377,7 +375,7 @@ impl InitialState {
         backend: &mut impl RecoveryBackend,
         catch_up: &TableCatchUp,
         known: Option<&Visible>,
-        settled: HashSet<IdDigest>,
+        settled: IdSet,
     ) -> Result<Recovery, Fault> {
         let (server, kept) = (&self.server_state.server, catch_up.kept);
         let stream =

@@ -22,7 +22,7 @@ use super::KeptSlot;
 use crate::diagnosis::catch_up::DatabaseHistory;
 use crate::error::{CATCH_UP_BLIND, DROP_SLOT_WARNING, PUBLICATION_MISSING, SAME_ID};
 use crate::journal::{Head, TableLimits};
-use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
+use crate::{BrokerView, Checkpoint, IdDigest, IdSet, Identity, Visible};
 
 /// How many microseconds the clock of a service that sets the time of its rows may be ahead of the database's. A
 /// restore takes longer.
@@ -166,10 +166,10 @@ pub trait Rows {
     fn has_copied_rows(&self, snapshot: &Visible) -> impl Future<Output = Result<bool, Fault>>;
 
     /// Reads the ids of the rows, once the transactions that are writing to the tables have ended.
-    fn ids_in_tables(&self, stored: &Visible) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
+    fn ids_in_tables(&self, stored: &Visible) -> impl Future<Output = Result<IdSet, Fault>>;
 
     /// Reads the ids of the stream's events and of the dead letters that were not published, from a position on.
-    fn ids_stored(&self, from: &Position) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
+    fn ids_stored(&self, from: &Position) -> impl Future<Output = Result<IdSet, Fault>>;
 
     /// Reads the original row ids of dead letters whose ids were edited. The journal has only the new id of such an
     /// event.
@@ -240,14 +240,15 @@ pub(super) async fn nothing_is_missing(
     slot: &KeptSlot,
     stored: &Visible,
 ) -> Result<bool, Fault> {
-    let mut missing = backend.ids_in_tables(stored).await?;
+    let rows = backend.ids_in_tables(stored).await?;
     let found = backend.ids_stored(&Position { history: server.history, commit_lsn: stored.after, ordinal: 0 }).await?;
-    missing.retain(|id| !found.contains(id));
+    let missing: IdSet = rows.iter().filter(|id| !found.contains(id)).collect();
     if missing.is_empty() {
         return Ok(true);
     }
-    match backend.ids_in_slot(slot, |id| _ = missing.remove(&id)).await {
-        Ok(()) => Ok(missing.is_empty()),
+    let mut in_slot = IdSet::default();
+    match backend.ids_in_slot(slot, |id| in_slot.insert(id)).await {
+        Ok(()) => Ok(missing.iter().all(|id| in_slot.contains(&id))),
         Err(fault) if fault.code == PUBLICATION_MISSING && slot.goes_past => Ok(false),
         Err(fault) => Err(fault),
     }

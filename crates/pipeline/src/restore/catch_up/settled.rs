@@ -11,7 +11,7 @@
 //!
 //! A row for which the evidence is inconclusive is *in doubt*, and the `postgres.in_doubt` setting decides about it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use tracing::warn;
 use waljet_event::{History, Lsn, Position, Timestamp, headers};
@@ -20,7 +20,7 @@ use waljet_fault::{Fault, Remedy, hint};
 use super::{InDoubt, RowAge, Rows};
 use crate::error::ROWS_IN_DOUBT;
 use crate::journal::{Boundary, Head, InheritedSnapshot, Journal, JournalChange, Limit};
-use crate::{Checkpoint, IdDigest, Visible};
+use crate::{Checkpoint, IdDigest, IdSet, Visible};
 
 /// How many bytes of pages are read at once.
 const READ_BYTES: usize = 512 * 1024;
@@ -35,9 +35,11 @@ pub(super) struct JournalEvidence<'a> {
 /// The rows that are not certainly missing.
 #[derive(Default)]
 pub(super) struct ClassifiedRows {
-    pub(super) settled: HashSet<IdDigest>,
-    /// The rows that may or may not have been published, each with its insertion time.
-    pub(super) in_doubt: HashMap<IdDigest, Option<i64>>,
+    pub(super) settled: IdSet,
+    /// The rows that may or may not have been published.
+    pub(super) in_doubt: IdSet,
+    /// When the newest of those was inserted.
+    newest_in_doubt: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,37 +113,44 @@ impl<'a> JournalEvidence<'a> {
         let is_of_this_cluster = inherited.as_ref().is_some_and(|old| old.system_id == history.system_id);
         let snapshot = inherited.map(|old| (Visible { snapshot: old.snapshot, after: Lsn::ZERO }, old.at));
         let local_snapshot = snapshot.as_ref().map(|(visible, _)| visible).filter(|_| is_of_this_cluster);
-        // The rows that are not classified yet, by id, each with its table's limit and its age.
-        let mut rows = HashMap::new();
-        let add = |table: &str, id, age| _ = rows.insert(id, (limits.as_ref().and_then(|all| all.get(table)), age));
-        backend.ages(known, local_snapshot, add).await?;
-        let mut classified = ClassifiedRows::default();
-        if rows.is_empty() {
-            return Ok(classified);
-        }
-        // Settle the rows whose ids are in a page. The `known` snapshot is newer than the boundary, so the rows that it
-        // does not show can only be in later pages, and are missing if they are not found there.
-        let from = if known.is_some() { settled_to + 1 } else { 1 };
-        let last_without_page =
-            self.read_ids(from, |id| classified.settled.extend(rows.remove(&id).map(|_| id))).await?;
+        // The `known` snapshot is newer than the boundary, so the rows that it does not show can only be in later
+        // pages, and are missing if they are not found there.
         if known.is_some() {
+            let (mut rows, mut classified) = (IdSet::default(), ClassifiedRows::default());
+            backend.ages(known, local_snapshot, |_, id, _| rows.insert(id)).await?;
+            if !rows.is_empty() {
+                self.read_ids(settled_to + 1, |id| classified.settled.extend(rows.contains(&id).then_some(id))).await?;
+            }
             return Ok(classified);
         }
-        classified.settled.extend(backend.ids_before_edits().await?.into_iter().filter(|id| rows.remove(id).is_some()));
-        // The remaining rows are in no page. What that proves depends on which pages are missing. Sequences from before
-        // this relay began had another publisher's messages, so their pages do not count as missing.
+        let mut journaled = IdSet::from_iter(backend.ids_before_edits().await?);
+        let last_without_page = self.read_ids(1, |id| journaled.insert(id)).await?;
+        // What it proves that a row is in no page depends on which pages are missing. Sequences from before this relay
+        // began had another publisher's messages, so their pages do not count as missing.
         let last_without_page =
             if last_without_page <= backend.sequence_before_relay(&self.head) { 0 } else { last_without_page };
         let reaches_boundary = last_without_page <= settled_to;
         let has_all_pages = last_without_page == 0 || reaches_boundary && limits.is_none();
         let below_floor_at = self.head.below_floor_at.map(Timestamp::unix_micros);
-        let evidence = Evidence { reaches_boundary, has_all_pages, below_floor_at, snapshot, is_of_this_cluster };
+        let evidence = Evidence {
+            reaches_boundary,
+            has_all_pages,
+            below_floor_at,
+            snapshot: snapshot.clone(),
+            is_of_this_cluster,
+        };
         // The exceptions were unpublished dead letters, so the limits must not settle their rows.
-        except.iter().for_each(|id| _ = rows.remove(&IdDigest::of(id)));
-        for (id, (limit, age)) in rows {
-            classified.add(id, &age, evidence.classify(limit, &age));
-        }
-        classified.without_stored(backend, history).await
+        let except: HashSet<IdDigest> = except.iter().map(|id| IdDigest::of(id)).collect();
+        let classify = |table: &str, id: IdDigest, age: &RowAge| {
+            if journaled.contains(&id) {
+                RowClass::Settled
+            } else if except.contains(&id) {
+                RowClass::Missing
+            } else {
+                evidence.classify(limits.as_ref().and_then(|all| all.get(table)), age)
+            }
+        };
+        ClassifiedRows::of_all(backend, local_snapshot, history, classify).await
     }
 
     /// Passes the ids in the pages from a sequence on to `each`. Returns the last sequence below the floor that has no
@@ -173,12 +182,38 @@ impl ClassifiedRows {
         snapshot: Option<&Visible>,
         history: History,
     ) -> Result<Self, Fault> {
-        let mut classified = Self::default();
-        let add = |_: &str, id, age: RowAge| {
-            classified.add(id, &age, if age.is_before_snapshot { RowClass::Settled } else { RowClass::InDoubt });
+        let classify = |_: &str, _: IdDigest, age: &RowAge| {
+            if age.is_before_snapshot { RowClass::Settled } else { RowClass::InDoubt }
         };
-        backend.ages(None, snapshot, add).await?;
-        classified.without_stored(backend, history).await
+        Self::of_all(backend, snapshot, history, classify).await
+    }
+
+    /// Classifies all rows. One that the stream or the dead letters have is not in doubt.
+    async fn of_all(
+        backend: &impl Rows,
+        snapshot: Option<&Visible>,
+        history: History,
+        classify: impl Fn(&str, IdDigest, &RowAge) -> RowClass,
+    ) -> Result<Self, Fault> {
+        // Doubt is rare, and reading the stream takes long. So that is done only when needed, followed by a second pass.
+        let mut stored: Option<IdSet> = None;
+        loop {
+            let mut all = Self::default();
+            let add = |table: &str, id: IdDigest, age: RowAge| match classify(table, id, &age) {
+                RowClass::Settled => all.settled.insert(id),
+                RowClass::InDoubt if !stored.as_ref().is_some_and(|stored| stored.contains(&id)) => {
+                    all.in_doubt.insert(id);
+                    all.newest_in_doubt = all.newest_in_doubt.max(age.inserted_at);
+                }
+                RowClass::InDoubt | RowClass::Missing => {}
+            };
+            backend.ages(None, snapshot, add).await?;
+            if all.in_doubt.is_empty() || stored.is_some() {
+                return Ok(all);
+            }
+            drop(all);
+            stored = Some(backend.ids_stored(&Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 }).await?);
+        }
     }
 
     /// Returns the rows that the catch-up leaves out.
@@ -186,32 +221,14 @@ impl ClassifiedRows {
     /// # Errors
     ///
     /// [`ROWS_IN_DOUBT`] unless the operator has decided about such rows.
-    pub(super) fn decide(self, tables: &str, setting: InDoubt, repeat: Remedy) -> Result<HashSet<IdDigest>, Fault> {
-        let Self { mut settled, in_doubt } = self;
-        let newest = in_doubt.values().copied().flatten().max();
+    pub(super) fn decide(self, tables: &str, setting: InDoubt, repeat: Remedy) -> Result<IdSet, Fault> {
+        let Self { mut settled, in_doubt, newest_in_doubt: newest } = self;
         if !in_doubt.is_empty()
             && !should_publish_rows_in_doubt(setting, doubt(tables, in_doubt.len(), newest, repeat))?
         {
-            settled.extend(in_doubt.into_keys());
+            settled.extend(in_doubt.iter());
         }
         Ok(settled)
-    }
-
-    fn add(&mut self, id: IdDigest, age: &RowAge, class: RowClass) {
-        match class {
-            RowClass::Settled => _ = self.settled.insert(id),
-            RowClass::InDoubt => _ = self.in_doubt.insert(id, age.inserted_at),
-            RowClass::Missing => {}
-        }
-    }
-
-    /// Removes the rows that the stream or the dead letters have from those in doubt.
-    async fn without_stored(mut self, backend: &impl Rows, history: History) -> Result<Self, Fault> {
-        if !self.in_doubt.is_empty() {
-            let stored = backend.ids_stored(&Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 }).await?;
-            self.in_doubt.retain(|id, _| !stored.contains(id));
-        }
-        Ok(self)
     }
 }
 

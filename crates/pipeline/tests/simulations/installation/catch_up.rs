@@ -12,7 +12,7 @@ use waljet_pipeline::restore::catch_up::{
     RetainedRange, RowAge, RowId, Rows, ServerState, SlotPosition, TableSnapshot,
 };
 use waljet_pipeline::testing::ListSource;
-use waljet_pipeline::{BrokerView, Confirmed, IdDigest, KnownRows, Visible};
+use waljet_pipeline::{BrokerView, Confirmed, IdDigest, IdSet, KnownRows, Visible};
 
 use super::slot::{REQUEST_LATENCY, identity, transaction, visible, wal};
 use super::{Installation, Mistake};
@@ -158,11 +158,11 @@ impl Rows for ModelBackend<'_> {
         Ok(self.rows(None).iter().any(|row| snapshot.shows(row.xid) && !snapshot.shows(row.xmin)))
     }
 
-    async fn ids_in_tables(&self, _: &Visible) -> Result<HashSet<IdDigest>, Fault> {
+    async fn ids_in_tables(&self, _: &Visible) -> Result<IdSet, Fault> {
         unreachable!("the publication never changes")
     }
 
-    async fn ids_stored(&self, _: &Position) -> Result<HashSet<IdDigest>, Fault> {
+    async fn ids_stored(&self, _: &Position) -> Result<IdSet, Fault> {
         Ok(self.of.world.broker.by_sequence().iter().flatten().map(|id| IdDigest::of(id)).collect())
     }
 
