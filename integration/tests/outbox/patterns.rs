@@ -57,7 +57,7 @@ async fn a_relay_runs_before_its_first_tenant_and_after_its_last() -> Result<()>
         write(&rig, "t_b", &[1]).await?;
         has(&rig, &[("t_a", &[1, 2]), ("t_b", &[1])]).await?;
         ensure!(!rig.log().contains("\"ERROR\""), "{}", rig.log());
-        ensure!(rig.polls() || !rig.log().contains("publishing the missing events"), "{}", rig.log());
+        ensure!(!rig.log().contains("publishing the missing events"), "{}", rig.log());
         ensure!(rig.polls() || !rig.log().contains("stopped at a gap"), "{}", rig.log());
     }
     Ok(())

@@ -10,8 +10,8 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault};
 use waljet_job::{Failure, Reporter, Shutdown};
 use waljet_pipeline::RelayComponent;
-use waljet_pipeline::diagnosis::Authority;
-use waljet_pipeline::error::{CHECKPOINT_MISSING, PUBLICATION_CHANGED};
+use waljet_pipeline::diagnosis::{Authority, Cause};
+use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::restore::catch_up::RecoveryOptions;
 use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
 use waljet_postgres::slot::{self, waits};
@@ -38,7 +38,7 @@ impl RelayService<'_> {
         let new = &self.config.source.changes.pending;
         for fault in gap {
             // The first rows of a new table are no incident.
-            if let Some((first, _)) = new.first().filter(|_| fault.code == PUBLICATION_CHANGED) {
+            if let Some((first, _)) = new.first().filter(|_| Cause::of(fault) == Some(Cause::PublicationChanged)) {
                 info!(tables = new.len(), %first, "publishing the first rows of new tables");
                 continue;
             }
