@@ -136,7 +136,7 @@ def test_a_new_consumer_without_a_start_waits_before_it_runs_old_events(service:
         former_names = [declare_another(consumer, "plain") for consumer, _ in paused]
         workers = start_without_option(paused + unrelated)
         for worker in workers[:-1]:
-            worker.wait_until("to say why it waits", lambda: 'start="first"' in worker.log.read_text())  # noqa: B023
+            worker.wait_until("to say why it waits", lambda: "have no start option" in worker.log.read_text())  # noqa: B023
         publish(paused + unrelated, new := Event("order"))
         check_effects(unrelated, old, new)
         assert [worker.exit_code for worker in workers] == [None] * len(workers)
