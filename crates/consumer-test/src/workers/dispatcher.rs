@@ -28,7 +28,8 @@ impl Dispatcher {
             "UPDATE waljet.consumer_declaration SET start_check = NULL WHERE waljet.work_subject(identity) = {}",
             quote_literal(subject)
         );
-        test.session.first_column("let the consumer start", &allow_old_events).await?;
+        let writer = SqlSession::connect(&test.request.database).await?;
+        writer.first_column("let the consumer start", &allow_old_events).await?;
         let existing_ids = test.session.first_column("read the consumers", "SELECT id FROM waljet.consumer").await?;
         let stream = quote_literal(test.stream.name());
         let new_consumers = format!("stream = {stream} AND id <> ALL ('{{{}}}')", existing_ids.join(","));
