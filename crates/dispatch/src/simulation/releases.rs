@@ -50,7 +50,7 @@ impl Releases {
         let pattern = ADDED[random.usize(..ADDED.len())];
         match random.u8(..14) {
             0..5 | 6..10 if self.is_automatic && pattern == AUTOMATIC => {
-                database.declare_for_check(pattern, stream.clock)
+                database.declare_for_check(pattern, stream.clock);
             }
             0..3 => database.declare(pattern, Some(stream.clock), true),
             3..5 => {

@@ -181,7 +181,7 @@ impl ControlConnection {
                     Err(_) => match timeout(RESPONSE_TIMEOUT, self.cancel_if_blocking(&mut watcher, pid)).await {
                         Ok(Ok(is_cancelled)) => may_be_cancelled |= is_cancelled,
                         Ok(Err(fault)) => {
-                            tracing::debug!(error = fault.summary(), "could not look for waiting sessions")
+                            tracing::debug!(error = fault.summary(), "could not look for waiting sessions");
                         }
                         Err(_) => may_be_cancelled = true,
                     },
