@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, closing
 
 import nats
+import psycopg
 import pytest
 from nats.js import JetStreamContext
 from rig.consumer import Consumer, Event
@@ -19,6 +20,7 @@ from rig.service import Service, Setup, running
 type Team = list[tuple[Consumer, Program]]
 
 UNCHECKED = "SELECT 1 FROM waljet.consumer_type WHERE name = %s AND (needs_check OR backfill IS NOT NULL)"
+BEGIN_TO_READ = "INSERT INTO waljet.consumer (name, stream, stream_created) VALUES (%s, 'OUTBOX', 0)"
 ROWS = "waljet.consumer_event WHERE event_id = %s"
 IS_SHELVED = f"SELECT 1 FROM {ROWS} AND key LIKE '%%backfill'"
 
@@ -141,6 +143,9 @@ def test_a_new_consumer_without_a_start_waits_before_it_runs_old_events(service:
         check_effects(unrelated, old, new)
         assert [worker.exit_code for worker in workers] == [None] * len(workers)
         assert [consumer.calls() for consumer, _ in paused] == [{}] * len(paused)
+        # This is how a dispatcher of the previous release begins to read.
+        with pytest.raises(psycopg.Error, match="set the start option"):
+            service.sql(BEGIN_TO_READ, [skipping[0][0].name])
         status = " ".join(service.waljet("status", code=3).split())
         assert all(words in status for words in ['start="new"', 'start="first"', "consumers rename"]), status
         assert 'start="new"' in service.run_waljet("consumers", "resume", skipping[0][0].name, code=1).stderr
@@ -160,6 +165,16 @@ def test_a_new_consumer_without_a_start_waits_before_it_runs_old_events(service:
         start_without_option(renamed)
         check_effects(skipping + renamed, new)
         check_effects(replaying, old, new)
+
+
+def test_a_consumer_without_a_declaration_counts_as_an_older_one(service: Service) -> None:
+    with psycopg.connect(service.postgres.url()) as connection, connection.transaction(force_rollback=True):
+        connection.execute("UPDATE waljet.consumer_declaration SET first_declared_at = now()")
+        for name, check in ("first", None), ("second", "due"):
+            connection.execute("SELECT waljet.add_consumer(%s, ARRAY['order.created'])", [name])
+            query = "SELECT start_check FROM waljet.consumer_declaration WHERE name = %s"
+            assert connection.execute(query, [name]).fetchall() == [(check,)]
+            connection.execute(BEGIN_TO_READ, [f"reader-after-{name}"])
 
 
 def test_an_event_blocks_its_aggregate_while_any_pattern_covers_it(service: Service, team: Team) -> None:

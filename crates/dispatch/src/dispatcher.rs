@@ -214,10 +214,10 @@ impl Dispatcher {
     /// The consumer cannot continue. A gap is recorded in the database, so that an operator can accept it.
     pub(crate) fn run(self, database: impl Pool) -> BoxFuture<'static, Result<(), Fault>> {
         Box::pin(async move {
-            if self.checks_start && self.consumer.borrow().awaits_start() {
+            if self.consumer.borrow().awaits_start() {
                 let Self { broker, client, role, .. } = &self;
-                let first_start =
-                    FirstStart { consumer: self.consumer.clone(), database: &database, broker, client, role };
+                let (consumer, may_pause) = (self.consumer.clone(), self.checks_start);
+                let first_start = FirstStart { consumer, may_pause, database: &database, broker, client, role };
                 let mut stop = self.stop.clone();
                 tokio::select! {
                     waited = Box::pin(first_start.wait()) => waited?,

@@ -1198,10 +1198,12 @@ BEGIN
     -- A consumer of the crate that becomes one of workers continues at its position.
     ELSIF $3 = 'first' OR EXISTS (SELECT FROM waljet.consumer WHERE name = $1) THEN
         counts_from := NULL;
-        -- Consumers that begin within a minute of each other belong to one first deployment.
+        -- Consumers that begin within a minute of each other belong to one first deployment. One that reads the stream
+        -- itself has no declaration, and so no age.
         UPDATE waljet.consumer_declaration SET start_check = 'due' WHERE name = $1 AND NOT has_start
             AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = $1)
-            AND EXISTS (SELECT FROM waljet.consumer_declaration WHERE first_declared_at < now() - interval '1 minute');
+            AND (EXISTS (SELECT FROM waljet.consumer_declaration WHERE first_declared_at < now() - interval '1 minute')
+                OR EXISTS (SELECT name FROM waljet.consumer EXCEPT SELECT name FROM waljet.consumer_declaration));
     END IF;
     IF declared.bound_role IS NOT NULL THEN
         PERFORM waljet.check_bound_role($1, declared.bound_role);
@@ -1214,19 +1216,25 @@ $$;
 COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer, text) IS
     'Declares a consumer of a stream, or adds types to it. Returns the subject at which its workers ask for events.';
 
--- A consumer must not be created for another stream than its workers have named, as a service with the crate might do.
--- The function has its owner's privileges, because such a service may not read declarations.
+-- A consumer must not be created for another stream than its workers have named, as a service with the crate might do,
+-- nor while it waits for a start. The function has its owner's privileges, because such a service may not read declarations.
 CREATE OR REPLACE FUNCTION waljet.keep_declared_stream() RETURNS trigger
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-    named constant text := (SELECT stream FROM waljet.consumer_declaration WHERE name = NEW.name);
+    declared record;
 BEGIN
-    IF named <> NEW.stream THEN
+    SELECT stream, start_check INTO declared FROM waljet.consumer_declaration WHERE name = NEW.name;
+    IF declared.stream <> NEW.stream THEN
         RAISE SQLSTATE 'WJ004' USING MESSAGE = format(
             'consumer "%s" names the stream "%s", not "%s"; it needs a dispatcher of waljet 0.3.0 or later',
-            NEW.name, named, NEW.stream);
+            NEW.name, declared.stream, NEW.stream);
+    END IF;
+    -- A dispatcher of 0.7.0 does not know the pause, and would run all old events.
+    IF declared.start_check IS NOT NULL THEN
+        RAISE SQLSTATE 'WJ004' USING MESSAGE = format(
+            'consumer "%s" is new, and may get old events; set the start option of its workers to first or new', NEW.name);
     END IF;
     RETURN NEW;
 END

@@ -39,6 +39,8 @@ pub(crate) enum StartCheck {
 /// What is needed to check a new consumer, and to answer its workers.
 pub(super) struct FirstStart<'a, P> {
     pub(super) consumer: watch::Receiver<DeclaredConsumer>,
+    /// If not, the consumer starts without a check, even if another dispatcher has paused it.
+    pub(super) may_pause: bool,
     pub(super) database: &'a P,
     pub(super) broker: &'a Broker,
     pub(super) client: &'a Client,
@@ -52,7 +54,7 @@ impl<P: Pool> FirstStart<'_, P> {
         let failed = |cause| Fault::new(BROKER, "could not subscribe to the requests of workers").cause(cause);
         let mut requests = self.client.subscribe(declared.subject.clone()).await.map_err(failed)?;
         let mut consumer = self.consumer.clone();
-        let mut is_checking = declared.start_check == Some(StartCheck::Due);
+        let mut is_checking = declared.start_check == Some(StartCheck::Due) || !self.may_pause;
         let mut check = pin!(self.check(&declared));
         let mut ticks = ticks(TICK_INTERVAL);
         while consumer.borrow().awaits_start() {
@@ -80,10 +82,11 @@ impl<P: Pool> FirstStart<'_, P> {
 
     /// Looks for old events, stores the result, and returns whether the consumer is paused.
     async fn check(&self, declared: &DeclaredConsumer) -> Result<bool, Fault> {
-        let is_paused = self.has_old_events(&self.subscription(&declared.name).await?, declared.declared_at).await?;
+        let is_paused = self.may_pause
+            && self.has_old_events(&self.subscription(&declared.name).await?, declared.declared_at).await?;
         // Meanwhile, a worker may have chosen a start.
         let statement = format!(
-            "UPDATE waljet.consumer_declaration SET start_check = {} WHERE name = $1 AND start_check = 'due'",
+            "UPDATE waljet.consumer_declaration SET start_check = {} WHERE name = $1 AND start_check IS NOT NULL",
             if is_paused { "'paused'" } else { "NULL" }
         );
         self.query(&statement, &declared.name).await?;
