@@ -11,6 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::watch;
 use tokio_postgres::SimpleQueryRow;
 use tracing::{info, warn};
+use waljet_event::Lsn;
 use waljet_fault::{Fault, Hint};
 use waljet_pipeline::TableLayout;
 
@@ -71,6 +72,8 @@ pub(super) struct PollingState {
     pub(super) replaced: Vec<ReplacedTable>,
     /// The partition trees that were last compared with the list of partitions in the checkpoint.
     pub(super) compared_trees: Vec<InheritanceTree>,
+    /// The end of the last round at that comparison. Only these rounds still show the rows of a detached partition.
+    pub(super) compared_at: Lsn,
     /// Whether a round was recorded since the tables were opened. Before that, another relay may have removed commit
     /// numbers that are newer than the checkpoint, for example during this relay's backfill.
     pub(super) has_recorded: bool,
@@ -126,6 +129,7 @@ impl PolledDatabase {
                 tables: Vec::new(),
                 replaced: Vec::new(),
                 compared_trees: Vec::new(),
+                compared_at: Lsn::ZERO,
                 has_recorded: false,
                 removal: Removal::default(),
                 timeout: INITIAL_STATEMENT_TIMEOUT,

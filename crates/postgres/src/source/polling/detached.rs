@@ -65,6 +65,7 @@ impl PolledDatabase {
             let present: Vec<&str> = trees.iter().flat_map(|tree| items(&tree.partitions)).collect();
             let present = format!("'{{{}}}'::oid[]", present.join(","));
             Box::pin(self.warn_of_dropped(&present, last)).await?;
+            self.state().compared_at = last.end;
             self.replace_partitions(&present, last).await?;
         }
         self.state().compared_trees = trees;

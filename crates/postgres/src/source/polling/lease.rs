@@ -224,6 +224,7 @@ impl LeaseStore for PolledDatabase {
     }
 
     async fn withdraw(&self, after: Lsn) -> Result<(), Fault> {
+        let after = after.max(self.state().compared_at);
         // The server may still be recording a round, and that may wait for a migration.
         let sql = format!(
             "SET LOCAL lock_timeout = 400; SELECT {}; \
