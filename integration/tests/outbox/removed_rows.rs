@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::{LIMIT, broker, fails, run_cli, slot_free, sql_on, until_true};
-use waljet_testbed::{Rig, STREAM};
+use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use super::patterns::{SOURCES, admit, start, without_tenants};
 use super::tables::{create, has, status_says, succeeds, until_passed, write};
@@ -104,6 +104,14 @@ async fn rows_that_are_deleted_from_a_waiting_tenant_or_copied_into_it_are_repor
             );
             sql_on(&rig, &copy).await?;
             fails(&rig, &["init"], 2, "same-id").await?.says(&[tenant]).hints(&["--skip-existing", "new ids"]);
+            if tenant == "t_moved" && source == "wal" {
+                // A comparison that fails must not admit the copy.
+                let migration = connect(&rig.postgres.url()).await?;
+                migration.batch_execute("BEGIN; LOCK t_a.outbox").await?;
+                wait_for("the comparison to fail", LIMIT, async || rig.log().contains("another session has locked it"))
+                    .await?;
+                migration.batch_execute("COMMIT").await?;
+            }
             if tenant == "t_moved" {
                 fails(&rig, &["init", "--backfill"], 2, "same-id").await?.says(&["t_moved.outbox", "t_a.outbox"]);
                 succeeds(&rig, &["init", "--skip-existing"]).await?;

@@ -276,8 +276,13 @@ impl Coverage {
         let covered: Vec<&SourceTable> = source.tables.iter().filter(|table| !names.contains(&table.name)).collect();
         let copies = copies::find(control, source, (&admitted, "true"), &covered).await;
         self.deleted = DeletedRows::read(control, &waited).await?;
+        let as_copy = |name: &TableName| match &copies {
+            Ok(copies) => copies.contains_key(name).then_some(Unread::Copied),
+            // An admitted table is never compared again.
+            Err(_) => admitted.iter().any(|table| table.name == *name).then_some(Unread::Locked),
+        };
         for ((SourceTable { name, .. }, found), (unread, decision, search)) in new.iter().zip(verdicts) {
-            let (quoted, unread) = (name.quoted(), unread.or(copies.contains_key(name).then_some(Unread::Copied)));
+            let (quoted, unread) = (name.quoted(), unread.or_else(|| as_copy(name)));
             let is_matched = source.patterns.matched.contains_key(name);
             let is_own = |record: &&Record| record.name == quoted && (!is_matched || record.oid == found.oid);
             if unread.is_none() && decision.is_none() {

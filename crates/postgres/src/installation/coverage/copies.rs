@@ -12,6 +12,7 @@ use waljet_pipeline::error::SAME_ID;
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{parsed, text};
+use crate::connect::server_error::ServerError;
 use crate::options::{SourceOptions, SourceTable, TableName};
 use crate::sql::{array_literal, quote_ident};
 
@@ -26,15 +27,19 @@ const TABLES_PER_QUERY: usize = 100;
 /// The other tenants wait for the comparison.
 const TIME_LIMITS: &str = "SET LOCAL lock_timeout = 200; SET LOCAL statement_timeout = 2000; SET LOCAL jit = off;";
 
+/// The SQLSTATEs of a lock timeout, and of a missing table or schema.
+const PASSING_ERRORS: [&str; 3] = ["55P03", "42P01", "3F000"];
+
 /// Returns each of the `new` tables whose rows that meet `condition` are copies, with the table of the originals.
 ///
-/// This is a search for evidence. It gives up at a table that is locked or was dropped, which must not hold up others.
+/// Fails only if a table is locked or was just dropped, so that another attempt can succeed. It gives up at a lasting
+/// obstacle, such as a large table without an index on its ids, which would keep every new table out.
 pub(super) async fn find(
     control: &ControlConnection,
     source: &SourceOptions,
     (new, condition): (&[&SourceTable], &str),
     covered: &[&SourceTable],
-) -> HashMap<TableName, TableName> {
+) -> Result<HashMap<TableName, TableName>, Fault> {
     let mut copies = HashMap::new();
     for pattern in &source.patterns.all {
         let matches =
@@ -42,10 +47,13 @@ pub(super) async fn find(
         let [new, covered] = [new, covered].map(|all| Vec::from_iter(all.iter().filter(matches).map(|one| &one.name)));
         let id = quote_ident(pattern.table.id());
         if let Err(fault) = compare(control, &id, (&new, condition), &covered, &mut copies).await {
+            if PASSING_ERRORS.iter().any(|sqlstate| ServerError::has_sqlstate(&fault, sqlstate)) {
+                return Err(fault);
+            }
             tracing::debug!(error = fault.summary(), "could not look for copied tables");
         }
     }
-    copies
+    Ok(copies)
 }
 
 async fn compare(
@@ -109,7 +117,7 @@ pub fn reject_copies<'a>(
         let control = source.connect.acquire().await?;
         let (new, covered): (Vec<_>, Vec<_>) =
             source.tables.iter().partition(|table| added.iter().any(|added| added.name == table.name));
-        let copies = find(&control, source, (&new, condition), &covered).await;
+        let copies = find(&control, source, (&new, condition), &covered).await?;
         control.keep_open();
         let Some((copy, original)) = copies.into_iter().next() else { return Ok(()) };
         let what = format!("rows of table {copy} have the ids of rows in {original}, and would count as published");

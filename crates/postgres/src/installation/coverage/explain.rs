@@ -36,7 +36,7 @@ pub fn explain(source: &SourceOptions, table: &TableName, unread: Unread) -> Fau
         }
         Unread::Locked => (
             EXISTING_ROWS,
-            "another session has locked it, so waljet cannot look at its rows".to_owned(),
+            "another session has locked it or a table of its pattern, so waljet cannot check its rows".to_owned(),
             "a running relay tries again by itself".into(),
         ),
         Unread::TooMany => return patterns::too_many(&format!("the events of table {table} wait")),
