@@ -100,7 +100,11 @@ async fn the_copies_of_an_earlier_replay_neither_hide_deleted_rows_nor_count_as_
         reports(&rig, "--since 1h --from table --yes", 0, json!({ "published": 4, "partial": false })).await?;
     }
     sql_on(&rig, "DELETE FROM outbox WHERE seq = 2").await?;
-    reports(&rig, "--since 1h --from table --yes", 3, json!({ "published": 3, "removed": 1 })).await.map(drop)
+    reports(&rig, "--since 1h --from table --yes", 3, json!({ "published": 3, "removed": 1 })).await?;
+    // An unpublished row makes the numbers of rows and of events equal again.
+    rig.relay()?.terminate(LIMIT)?;
+    insert(&rig, 5..=5).await?;
+    reports(&rig, "--since 1h --from table --yes", 3, json!({ "removed": 1 })).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,7 +20,9 @@ use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{SeekTarget, StreamOfJournal};
 use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
-use waljet_pipeline::journal::{EntryOrigin, Head, Journal, JournalEntry, JournalReader, JournaledStream, StreamState};
+use waljet_pipeline::journal::{
+    EntryOrigin, Head, Journal, JournalEntry, JournalReader, JournaledStream, OutboxRows, StreamState,
+};
 use waljet_pipeline::locate::{Bound, EventSample, Locator, Rank};
 use waljet_pipeline::{IdDigest, ReplaySelection, Survey};
 use waljet_postgres::JournalTable;
@@ -29,7 +31,7 @@ use super::ReplayRequest;
 use crate::commit_point::CommitPoint;
 use crate::dead_letters::RelayDeadLetters;
 use crate::error::REPLAY;
-use crate::journal::{OriginalMessages, table, usable_head};
+use crate::journal::{OriginalMessages, Tables, table, usable_head};
 use crate::source::events::EventSource;
 use crate::{RelayOptions, checkpoint};
 
@@ -377,23 +379,23 @@ impl Count {
     }
 }
 
-/// Counts the events of a request by time at some sequences. `None` if the journal cannot tell.
-pub(super) async fn count_events(
+/// Returns whether the journal shows that each event of a request by time, at some sequences, still has its row.
+pub(super) async fn have_rows(
     relay: &RelayOptions,
     request: &ReplayRequest,
     sequences: RangeInclusive<u64>,
-) -> Result<Option<u64>, Fault> {
-    if !request.aggregates.is_empty() {
-        return Ok(None);
-    }
+) -> Result<bool, Fault> {
     let Some(snapshot) = JournalSnapshot::open(relay).await?.filter(JournalSnapshot::includes_stream) else {
-        return Ok(None);
+        return Ok(false);
     };
-    let (mut reader, selection, mut events) = (snapshot.reader(&sequences), request.filters(), 0);
-    while let Some(entries) = reader.next_entries().await? {
-        events += entries.iter().filter(|entry| selection.may_include(&entry.id, entry.commit_time)).count() as u64;
+    let (mut reader, selection, mut tables) = (snapshot.reader(&sequences), request.filters(), Tables::new(relay));
+    while let Some(mut entries) = reader.next_entries().await? {
+        entries.retain(|entry| selection.may_include(&entry.id, entry.commit_time));
+        if tables.exist(&entries).await?.contains(&false) {
+            return Ok(false);
+        }
     }
-    Ok((reader.unknown() == 0).then_some(events))
+    Ok(reader.unknown() == 0)
 }
 
 /// Counts the periods without a slot that lie within the times of a request, for a replay from the table or the WAL.

@@ -15,7 +15,7 @@ use waljet_stream::Message;
 use waljet_stream::reader::{Detail, Record};
 
 use super::ReplayRequest;
-use super::journal::count_events;
+use super::journal::have_rows;
 use crate::RelayOptions;
 use crate::journal::{Tables, kept_events};
 
@@ -73,11 +73,11 @@ impl Tally {
                 && stream.clone().with_subjects(">").message(begin.sequence - 1, Detail::Ids).await?.is_none();
         // The sequences of the range for which no message has been seen yet.
         let mut unseen_sequences = end.saturating_sub(begin.sequence);
-        // Shortcut: if the range has as many events as the table has rows in it, assume that no row is missing. Its
-        // sequences may also have copies or the messages of others, which the journal tells from events without NATS.
+        // Shortcut: if the range has as many sequences as the table has rows in it, assume that no row is missing. If it
+        // has more, they may be copies or the messages of others, which the journal tells from events without NATS.
         if !lacks_beginning && !request.is_strict {
-            let in_journal = Box::pin(count_events(config, request, begin.sequence..=end - 1));
-            if unseen_sequences == rows || unseen_sequences > rows && in_journal.await.ok().flatten() == Some(rows) {
+            let in_journal = Box::pin(have_rows(config, request, begin.sequence..=end - 1));
+            if unseen_sequences == rows || unseen_sequences > rows && in_journal.await.unwrap_or(false) {
                 return Ok(true);
             }
         }
