@@ -129,6 +129,8 @@ def test_wait_and_dry_runs_know_which_events_of_the_stream_are_for_a_stopped_par
         assert json.loads(waljet("consumers", "drop-type", name, f"{name}.news", "--json", code=DRY_RUN))["events"] == 2
         assert json.loads(waljet("targets", "remove", "acme", "--json", code=DRY_RUN))["unread"] == 2
 
+        # Such types are rejected, but older targets may have them.
+        service.sql("ALTER TABLE waljet.target DISABLE TRIGGER check_values")
         service.sql(
             """INSERT INTO waljet.target (name, url, events)
             SELECT 't' || n, 'https://acme.example/', '{order.paid;order.sent}' FROM generate_series(1, 51) n"""
