@@ -1,11 +1,8 @@
 //! Fixed-size hashes of event ids, for deduplicating millions of events in memory.
 
-use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use waljet_event::Lsn;
-
-use crate::IdSet;
 
 /// 128 bits of an event id: small enough to keep millions of ids in memory, and large enough to rule out collisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,13 +45,4 @@ impl IdDigest {
         let whole = u128::from_be_bytes(bytes);
         Self((whole >> 64) as u64, whole as u64)
     }
-}
-
-/// What a catch-up (publishing missing events from the tables) knows about its rows, by the ids of their events.
-#[derive(Debug, Default)]
-pub struct KnownRows {
-    /// The rows to skip, even if the stream lacks their events.
-    pub(crate) settled: IdSet,
-    /// The rows that are open dead letters. Events before these rows are published, and not parked behind them.
-    pub(crate) dead_letters: HashSet<IdDigest>,
 }

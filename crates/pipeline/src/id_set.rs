@@ -122,6 +122,15 @@ impl PartialEq for IdSet {
 
 impl Eq for IdSet {}
 
+/// What a catch-up (publishing missing events from the tables) knows about its rows, by the ids of their events.
+#[derive(Debug, Default)]
+pub struct KnownRows {
+    /// The rows to skip, even if the stream lacks their events.
+    pub(crate) settled: IdSet,
+    /// The rows that are open dead letters. Events before these rows are published, and not parked behind them.
+    pub(crate) dead_letters: HashSet<IdDigest>,
+}
+
 /// Merges two sorted sequences, and returns an id that both have only once.
 fn merged(
     one: impl Iterator<Item = IdDigest>,

@@ -7,11 +7,10 @@
 use std::collections::HashSet;
 
 use waljet_fault::Fault;
-use waljet_pipeline::error::ROWS_LOST;
 use waljet_postgres::installation::coverage::{self, Coverage, explain};
 use waljet_postgres::{TableChanges, TableName, Unread};
 
-use crate::{Call, CheckpointStore, RelayOptions, journal, patterns};
+use crate::{Call, CheckpointStore, RelayOptions, patterns};
 
 /// Returns whether tables can come and go. A relay with only one table has nothing to continue with.
 pub fn applies(config: &RelayOptions) -> bool {
@@ -40,24 +39,6 @@ pub fn dropped_too_early(config: &RelayOptions) -> Call<'_, Result<Vec<String>, 
     Box::pin(
         async move { if applies(config) { coverage::dropped_too_early(&config.source).await } else { Ok(Vec::new()) } },
     )
-}
-
-/// Logs and records that the relay continues without the last events of [those tables](dropped_too_early), because it
-/// has lost its slot. Returns their names.
-pub(crate) fn give_up_dropped(config: &RelayOptions) -> Call<'_, Result<Vec<String>, Fault>> {
-    Box::pin(async move {
-        let tables = dropped_too_early(config).await?;
-        let Some(first) = tables.first() else { return Ok(tables) };
-        let what = "tables were dropped, and any rows in them that the relay had not read are lost";
-        tracing::warn!(code = %ROWS_LOST, tables = tables.join(", "), "{what}");
-        if let Some(table) = journal::table(config, None)
-            && journal::usable_head(&table).await?.is_some()
-            && let Some(stored) = crate::checkpoint::load(config).await?
-        {
-            table.note_given_up(&format!("{ROWS_LOST}-{first}"), stored.at).await?;
-        }
-        Ok(tables)
-    })
 }
 
 /// Returns the options with only the tables that can be read now.

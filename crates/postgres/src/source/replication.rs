@@ -50,9 +50,9 @@ use crate::error::{self, ROW_TOO_LONG, SLOT_MISSING, UNCONFIRMED};
 use crate::options::{Messages, SourceOptions};
 use crate::setup::slot::{self, SlotState};
 use crate::source::replication::in_progress::Fallback;
+use crate::source::replication::last_sample::{CatalogSample, LastSample};
 use crate::source::replication::publication_watch::{
-    CatalogSample, PublicationVerifier, PublicationWatcher, RECHECK_INTERVAL, SampleComparison, VerificationStatus,
-    warn_of_change,
+    PublicationVerifier, PublicationWatcher, RECHECK_INTERVAL, SampleComparison, VerificationStatus, warn_of_change,
 };
 use crate::source::replication::relations::Relations;
 use crate::source::replication::server_position::ServerPosition;
@@ -290,7 +290,7 @@ impl ReplicationSource {
             end: end_sender.clone(),
             ends: VecDeque::new(),
             unchanged_at: None,
-            last_sample: last_sample::LastSample::default(),
+            last_sample: LastSample::default(),
             child_table_tracker: child_table_tracker::ChildTableTracker::default(),
             slot_tracker: SlotTracker::new(self.options.heartbeat, Instant::now()),
             logged: FailureLog::default(),

@@ -15,6 +15,7 @@ use waljet_event::{Lsn, SubjectSpace, Timestamp};
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::now;
+use waljet_pipeline::error::ROWS_LOST;
 use waljet_pipeline::journal::Recorder;
 use waljet_pipeline::poll::LeaseClaim;
 use waljet_pipeline::restore::catch_up::{
@@ -35,7 +36,7 @@ use waljet_postgres::{
 };
 
 use super::owner::{ChangedTables, RecoveryLock};
-use crate::{CheckpointStore, RelayOptions, coverage, journal};
+use crate::{CheckpointStore, RelayOptions, checkpoint, coverage, journal};
 
 /// How a catch-up creates its slot.
 #[derive(Clone, Copy, Debug)]
@@ -368,8 +369,24 @@ impl RecoveryBackend for RecoveryServers {
         }
         self.source = Some(source);
         if !kept && !self.config.polls() {
-            self.dropped = coverage::give_up_dropped(&self.config).await?;
+            self.dropped = Box::pin(give_up_dropped(&self.config)).await?;
         }
         Ok(snapshot)
     }
+}
+
+/// Logs and records that the relay continues without the last events of tables that were
+/// [dropped too early](coverage::dropped_too_early), because it has lost its slot. Returns their names.
+async fn give_up_dropped(config: &RelayOptions) -> Result<Vec<String>, Fault> {
+    let tables = coverage::dropped_too_early(config).await?;
+    let Some(first) = tables.first() else { return Ok(tables) };
+    let what = "tables were dropped, and any rows in them that the relay had not read are lost";
+    warn!(code = %ROWS_LOST, tables = tables.join(", "), "{what}");
+    if let Some(table) = journal::table(config, None)
+        && journal::usable_head(&table).await?.is_some()
+        && let Some(stored) = checkpoint::load(config).await?
+    {
+        table.note_given_up(&format!("{ROWS_LOST}-{first}"), stored.at).await?;
+    }
+    Ok(tables)
 }

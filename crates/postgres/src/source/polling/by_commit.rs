@@ -15,21 +15,6 @@ use crate::sql::{quote_ident, quote_literal};
 /// How many numbers are removed at a time. The renewal of the lease waits meanwhile.
 const REMOVED_AT_ONCE: u64 = 100_000;
 
-/// How far the removal of commit numbers has got.
-#[derive(Clone, Debug)]
-pub(super) struct Removal {
-    /// Whether the table may have rows. An idle relay sends no statement for it.
-    pub(super) is_due: bool,
-    /// The last transaction that was removed. Earlier rows stay in the index while an old snapshot holds back VACUUM.
-    last: String,
-}
-
-impl Default for Removal {
-    fn default() -> Self {
-        Self { is_due: true, last: "0".to_owned() }
-    }
-}
-
 impl OpenTable {
     /// Returns the query that divides a round into sections. `parts` has the rows of each transaction, at most `width` of
     /// them in one row.

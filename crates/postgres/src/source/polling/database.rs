@@ -15,7 +15,6 @@ use waljet_event::Lsn;
 use waljet_fault::{Fault, Hint};
 use waljet_pipeline::TableLayout;
 
-use super::by_commit::Removal;
 use super::tree::InheritanceTree;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
@@ -82,6 +81,21 @@ pub(super) struct PollingState {
     timeout: Duration,
     /// When `check_conditions` last ran to its end; `None` until the tables have passed it once.
     checked_at: Option<Instant>,
+}
+
+/// How far the removal of commit numbers has got.
+#[derive(Clone, Debug)]
+pub(super) struct Removal {
+    /// Whether the table may have rows. An idle relay sends no statement for it.
+    pub(super) is_due: bool,
+    /// The last transaction that was removed. Earlier rows stay in the index while an old snapshot holds back VACUUM.
+    pub(super) last: String,
+}
+
+impl Default for Removal {
+    fn default() -> Self {
+        Self { is_due: true, last: "0".to_owned() }
+    }
 }
 
 /// An outbox table with its present columns.

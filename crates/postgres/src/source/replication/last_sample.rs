@@ -4,15 +4,30 @@
 //! the transaction ids in all rows that a sample depends on. Each change alters these ids as soon as it is made, even
 //! before its commit. So a sample is still true if the version is the same as before that sample was taken.
 
+use waljet_event::Lsn;
 use waljet_fault::Fault;
 
-use super::publication_watch::CatalogSample;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::options::SourceOptions;
 
 /// With fewer tables, a sample is cheaper than the version of a large catalog.
 const MIN_TABLES: usize = 10;
+
+/// One sample of the publication's catalog rows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CatalogSample {
+    /// The WAL position just before the sample was taken.
+    pub(crate) wal_end: Lsn,
+    /// The fingerprint.
+    pub(crate) fingerprint: String,
+    /// Whether the fingerprint may be changed by a transaction that is committed but not visible yet.
+    pub(crate) is_uncertain: bool,
+    /// Whether an incomplete publication would skip rows silently: it exists, and more is wrong than a dropped table.
+    pub(crate) is_silent: bool,
+    /// Whether the publication sends the rows of all tables.
+    pub(crate) is_complete: bool,
+}
 
 /// The last sample, with the version of the catalog that was read before it.
 #[derive(Debug, Default)]

@@ -33,7 +33,7 @@ use crate::setup::held_back;
 use crate::setup::publication::Published;
 use crate::setup::risks::child_tables::ChildTables;
 use crate::source::replication::child_table_tracker::ChildTableTracker;
-use crate::source::replication::last_sample::LastSample;
+use crate::source::replication::last_sample::{CatalogSample, LastSample};
 use crate::source::replication::server_position::ServerPosition;
 use crate::source::replication::slot_tracker::{HEARTBEAT, SlotTracker};
 use crate::source::replication::state::{PublicationState, SourceState};
@@ -63,21 +63,6 @@ pub(crate) struct VerificationStatus {
     pub(crate) stopping: bool,
     /// Whether the server decodes a large transaction and sends nothing meanwhile.
     pub(crate) is_decoding: bool,
-}
-
-/// One sample of the publication's catalog rows.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct CatalogSample {
-    /// The WAL position just before the sample was taken.
-    pub(crate) wal_end: Lsn,
-    /// The fingerprint.
-    pub(crate) fingerprint: String,
-    /// Whether the fingerprint may be changed by a transaction that is committed but not visible yet.
-    pub(crate) is_uncertain: bool,
-    /// Whether an incomplete publication would skip rows silently: it exists, and more is wrong than a dropped table.
-    pub(crate) is_silent: bool,
-    /// Whether the publication sends the rows of all tables.
-    pub(crate) is_complete: bool,
 }
 
 /// The result of comparing a sample with the previous one.
