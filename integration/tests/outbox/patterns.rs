@@ -206,7 +206,8 @@ async fn polling_reads_a_swapped_table_to_its_end_and_reports_one_that_is_droppe
         )
     };
     write(&rig, "t_read", &[1]).await?;
-    has(&rig, &[("t_read", &[1])]).await?;
+    // As the manual says. Until the round is confirmed, the relay cannot know that the stream has the table's rows.
+    succeeds(&rig, &["wait"]).await?;
     sql_on(&rig, "DROP SCHEMA t_read CASCADE").await?;
 
     let swap = "ALTER TABLE t_a.outbox RENAME TO old; CREATE TABLE t_a.outbox (LIKE outbox INCLUDING ALL)";

@@ -88,6 +88,10 @@ async fn a_dropped_table_stops_no_other(source: &str) -> Result<()> {
         write(&rig, tenant, &[1]).await?;
     }
     has(&rig, &[("a", &[1]), ("b", &[1]), ("c", &[1])]).await?;
+    // Until its round is confirmed, a polling relay reports that the table's rows may be lost.
+    if rig.polls() {
+        succeeds(&rig, &["wait"]).await?;
+    }
     sql_on(&rig, "DROP SCHEMA a CASCADE").await?;
     write(&rig, "c", &[2, 3]).await?;
     has(&rig, &[("a", &[1]), ("b", &[1]), ("c", &[1, 2, 3])]).await?;
