@@ -169,7 +169,8 @@ def test_a_new_consumer_without_a_start_waits_before_it_runs_old_events(service:
 
 def test_a_consumer_without_a_declaration_counts_as_an_older_one(service: Service) -> None:
     with psycopg.connect(service.postgres.url()) as connection, connection.transaction(force_rollback=True):
-        connection.execute("UPDATE waljet.consumer_declaration SET first_declared_at = now()")
+        # Other tests leave such consumers behind.
+        connection.execute("DELETE FROM waljet.consumer_declaration; DELETE FROM waljet.consumer")
         for name, check in ("first", None), ("second", "due"):
             connection.execute("SELECT waljet.add_consumer(%s, ARRAY['order.created'])", [name])
             query = "SELECT start_check FROM waljet.consumer_declaration WHERE name = %s"
