@@ -150,8 +150,9 @@ pub fn accept_holes(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
 pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option<u64>, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(None) };
+        let last = checkpointed_sequence(config).await?;
         let Some(head) = usable_head(&journal).await? else { return Ok(None) };
-        if !reaches_checkpoint(config, &journal, Some(&head)).await? {
+        if !reaches(config, &journal, &head, last).await? {
             return Ok(None);
         }
         let mut reader = JournalReader::new(&journal, None, head.floor.max(after + 1)..=head.end);
@@ -251,17 +252,23 @@ pub fn complete(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
 /// Returns whether a refill can restore every message of the stream that the checkpoint refers to.
 pub fn covers_stream(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
-        let Some(journal) = table(config, None) else { return Ok(checkpointed_sequence(config).await? == 0) };
-        let head = usable_head(&journal).await?.filter(|head| !head.is_record_only);
-        reaches_checkpoint(config, &journal, head.as_ref()).await
+        let last = checkpointed_sequence(config).await?;
+        let Some(journal) = table(config, None) else { return Ok(last == 0) };
+        match usable_head(&journal).await?.filter(|head| !head.is_record_only) {
+            Some(head) => reaches(config, &journal, &head, last).await,
+            None => Ok(last == 0),
+        }
     })
 }
 
-/// Returns whether a journal has every event that the checkpoint counts as stored, from its floor on.
-async fn reaches_checkpoint(config: &RelayOptions, journal: &JournalTable, head: Option<&Head>) -> Result<bool, Fault> {
-    let last = checkpointed_sequence(config).await?;
-    let Some(head) = head.filter(|head| last > 0 && head.end >= last) else { return Ok(last == 0) };
-    Ok(is_of_stream(config, journal, head).await? && journal.last_missing(last).await?.is_none())
+/// Returns whether a journal has every event from its floor up to the checkpoint's `last` sequence.
+///
+/// Read `last` before the `head`. A running relay advances both, so a later checkpoint would be ahead of the head.
+async fn reaches(config: &RelayOptions, journal: &JournalTable, head: &Head, last: u64) -> Result<bool, Fault> {
+    if last == 0 {
+        return Ok(true);
+    }
+    Ok(head.end >= last && is_of_stream(config, journal, head).await? && journal.last_missing(last).await?.is_none())
 }
 
 /// Returns whether a journal belongs to the configured stream. A promoted mirror has another name, but the same events.
