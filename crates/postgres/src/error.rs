@@ -285,10 +285,10 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         POLL_SEQUENCE,
-        "A polling relay could publish the events of one aggregate in the wrong order. It orders rows by the column \
-         that `outbox.columns.sequence` names, and this column does not meet one of the [conditions for \
-         polling](polling.md#table-requirements). For example, the sequence must not be behind the values in the \
-         table. Run the statement in the hint.",
+        "A polling relay could publish the events of one aggregate in the wrong order. It orders transactions with the \
+         `waljet_commit` trigger, and their rows by the column that `outbox.columns.sequence` names. Either the trigger \
+         is missing, or the column does not meet one of the [conditions for polling](polling.md#table-requirements). For \
+         example, the sequence must not be behind the values in the table. Run the command in the hint.",
     ),
     (
         POLL_DELETE,

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use tokio_postgres::Client;
-use waljet_integration::{found_warning, messages, newest, oldest, sql_on, stored};
+use waljet_integration::{messages, newest, oldest, run_ends, sql_on, stored};
 use waljet_testbed::{Rig, connect};
 
 use super::{all_stored, count, done, events, init_for_role, polled, wait_for_count};
@@ -78,12 +78,12 @@ async fn a_transaction_that_publishes_before_it_locks_follows_the_one_that_commi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_without_the_trigger_keeps_insert_order_until_init_adds_it() -> Result<()> {
+async fn a_table_without_the_trigger_stops_the_relay_until_init_adds_it() -> Result<()> {
     let mut rig = polled().await?;
     done(&rig, &["init"]).await?;
     sql_on(&rig, &format!("{}; DROP TRIGGER waljet_commit ON outbox", events("1", 1, 1))).await?;
     sql_on(&rig, &events("1", 2, 2)).await?;
-    found_warning(&rig, "lacks trigger waljet_commit", "waljet init").await?;
+    run_ends(&mut rig, 3, "poll-sequence").await?.hints(&["waljet init"]);
     done(&rig, &["init"]).await?;
     sql_on(&rig, &events("1", 3, 3)).await?;
     assert_eq!(count(&rig, "waljet.commit_order").await?, 2);

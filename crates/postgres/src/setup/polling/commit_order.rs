@@ -1,14 +1,15 @@
 //! The trigger that notes each transaction of a polled table in `waljet.commit_order`.
 //!
 //! With it, the relay publishes transactions that lock the same row in commit order, finds the few of many tables that
-//! have new rows, and can tell whether a dropped table had unread ones. A table without it is published in the order of its sequence column.
+//! have new rows, and can tell whether a dropped table had unread ones.
 
-use waljet_fault::hint::command;
-use waljet_fault::{Check, Fault, hint};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Fault, hint};
 use waljet_pipeline::poll::POLLED;
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::parsed;
+use crate::error::POLL_SEQUENCE;
 use crate::options::{SourceOptions, TableName};
 use crate::setup::install::change_table_in_use;
 use crate::sql::quote_literal;
@@ -37,13 +38,13 @@ pub(super) fn has_trigger(oid: &str) -> String {
     )
 }
 
-/// Returns the finding for a table without the trigger.
-pub(super) fn missing_trigger(table: &TableName) -> Check {
+/// Returns the fault of a table without the trigger.
+pub(super) fn missing_trigger(table: &TableName) -> Fault {
     let what = format!(
         "{table} lacks trigger {TRIGGER}: transactions that insert an event before they lock its aggregate may be \
          published in the wrong order"
     );
-    Check::warning("commit order", what, hint!("have the table's owner run {}", command("init")))
+    Fault::new(POLL_SEQUENCE, what).hint(hint!("have the table's owner run {}", Init))
 }
 
 /// Drops the trigger from the tables of a relay with a slot, unless another relay polls them. Nothing would use or remove

@@ -4,6 +4,7 @@
 //! - The relay can read all rows, and no other role can delete them.
 //! - An `xid8` column has the inserting transaction. A trigger enforces that.
 //! - A sequence column has the order of the inserts, so its sequence must ascend and have no cache.
+//! - A second trigger notes the order of the commits.
 //!
 //! One catalog query reads the facts about all tables, and each method interprets some of its columns.
 
@@ -40,7 +41,6 @@ pub(crate) fn check_all<'a>(
                 let may_read = found.has_index() && found.read_access_fault().is_none();
                 checks.extend(Box::pin(column.check_order(control, may_read)).await?);
             }
-            checks.extend((!found.notes_commits()).then(|| commit_order::missing_trigger(&found.table.name)));
             checks.extend(found.moves());
             checks.extend(found.cascades());
         }
@@ -99,13 +99,8 @@ impl<'a> Conditions<'a> {
     }
 
     /// Returns whether the table has the trigger for the [order of commits](commit_order).
-    fn notes_commits(&self) -> bool {
+    pub(super) fn notes_commits(&self) -> bool {
         flag(&self.row, "notes_commits")
-    }
-
-    /// Returns whether the connected role has to create that trigger. Only the owner can, and a relay works without it.
-    pub(super) fn needs_commit_trigger(&self) -> bool {
-        self.is_owned() && !self.notes_commits()
     }
 
     /// Returns the statement that turns off the cache of the sequence, if it has one.
@@ -114,15 +109,15 @@ impl<'a> Conditions<'a> {
         Some(format!("ALTER SEQUENCE {sequence} CACHE 1;"))
     }
 
-    /// Returns whether the table has its index, its trigger, and a sequence without cache.
+    /// Returns whether the table has its index, its triggers, and a sequence without cache.
     fn is_ready(&self) -> bool {
-        self.has_index() && self.without_trigger().is_none() && self.uncache().is_none()
+        self.has_index() && self.without_trigger().is_none() && self.notes_commits() && self.uncache().is_none()
     }
 
     /// Returns whether `waljet init` would neither change nor reject the table.
     pub(crate) fn is_prepared(&self) -> bool {
         let has_order = self.sequence.as_ref().is_some_and(|column| !column.lacks_trigger());
-        has_order && self.is_ready() && !self.needs_commit_trigger() && self.before_init().is_empty()
+        has_order && self.is_ready() && self.before_init().is_empty()
     }
 
     /// Returns the faults that `waljet init` cannot fix.
@@ -152,7 +147,7 @@ impl<'a> Conditions<'a> {
             ),
             result(
                 "sequence",
-                self.sequence_column().or_else(|| self.cache()),
+                self.sequence_column().or_else(|| self.cache()).or_else(|| self.commit_trigger()),
                 format!("{name}.{sequence} has a sequence without cache"),
             ),
             result(
@@ -259,6 +254,11 @@ impl<'a> Conditions<'a> {
              number"
         );
         Some(Fault::new(POLL_SEQUENCE, what).hint(self.uncache()?))
+    }
+
+    /// Returns a fault if the trigger for the order of commits is missing.
+    fn commit_trigger(&self) -> Option<Fault> {
+        (!self.notes_commits()).then(|| commit_order::missing_trigger(&self.table.name))
     }
 
     fn delete_access_fault(&self) -> Option<Fault> {

@@ -90,7 +90,7 @@ pub(crate) async fn prepare_table(
         return Err(fault);
     }
     let context = format!("prepare table {} for polling", table.name);
-    if found.needs_commit_trigger() {
+    if !found.notes_commits() {
         change_table_in_use(control, &context, &commit_order::trigger_sql(&table.name)).await?;
     }
     // Create the trigger on the table, which passes it on to partitions. Tables that merely inherit do not get it, so
@@ -118,7 +118,7 @@ pub(crate) async fn prepare_table(
     if let Some(column) = found.sequence.as_ref().filter(|_| found.is_owned()) {
         has_new_trigger = Box::pin(column.ensure_trigger(control, &context)).await?;
     }
-    Ok(has_new_trigger || found.needs_commit_trigger() || !done.is_empty() || found.uncache().is_some() || lacks_index)
+    Ok(has_new_trigger || !found.notes_commits() || !done.is_empty() || found.uncache().is_some() || lacks_index)
 }
 
 /// Returns for each table whether it exists, and [`prepare_table`] would neither change nor reject it.
