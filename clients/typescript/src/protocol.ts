@@ -1,6 +1,6 @@
 /**
  * The messages between a worker and the dispatcher, and the statements of a worker.
- * See docs/reference/worker-protocol.md.
+ * See docs/contributing/worker-protocol.md.
  */
 
 import { type Event, parsePayload } from "./event.js";

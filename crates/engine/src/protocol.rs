@@ -1,4 +1,4 @@
-//! The messages between a worker and the dispatcher, as `docs/reference/worker-protocol.md` describes them.
+//! The messages between a worker and the dispatcher, as `docs/contributing/worker-protocol.md` describes them.
 //!
 //! A worker sends a `WorkerRequest`, and gets a `DispatcherResponse` with new *tasks*: events for one of its handlers.
 //! It reports each task's outcome in a later request.

@@ -1,4 +1,4 @@
-//! A worker that follows `docs/reference/worker-protocol.md`, but only does what the test tells it.
+//! A worker that follows `docs/contributing/worker-protocol.md`, but only does what the test tells it.
 
 use std::collections::VecDeque;
 use std::time::Duration;

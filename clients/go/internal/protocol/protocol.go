@@ -1,5 +1,5 @@
-// Package protocol has the messages between a worker and the dispatcher, as docs/reference/worker-protocol.md describes
-// them.
+// Package protocol has the messages between a worker and the dispatcher, as docs/contributing/worker-protocol.md
+// describes them.
 package protocol
 
 import (

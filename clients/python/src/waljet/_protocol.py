@@ -1,4 +1,4 @@
-"""The messages between worker and dispatcher. docs/reference/worker-protocol.md describes them."""
+"""The messages between worker and dispatcher. docs/contributing/worker-protocol.md describes them."""
 
 import json
 from collections.abc import Sequence

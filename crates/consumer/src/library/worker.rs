@@ -1,4 +1,4 @@
-//! Runs this crate as a worker of `waljet dispatch`, following `docs/reference/worker-protocol.md`. The dispatcher
+//! Runs this crate as a worker of `waljet dispatch`, following `docs/contributing/worker-protocol.md`. The dispatcher
 //! makes all scheduling decisions.
 //!
 //! The worker *declares* its consumer in the database, which returns the NATS subject for its requests. It then sends a

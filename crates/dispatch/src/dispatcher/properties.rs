@@ -97,7 +97,7 @@ fn arrived(sequence: u64) -> Arrived<u64> {
     }
 }
 
-/// Checks the limits that `docs/reference/worker-protocol.md` states.
+/// Checks the limits that `docs/contributing/worker-protocol.md` states.
 fn check_limits(request: &WorkerRequest) {
     assert!(request.concurrency <= 1000);
     assert!((6000..=3_600_000).contains(&request.options.max_silence.as_millis()));
