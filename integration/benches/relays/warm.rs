@@ -4,10 +4,10 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
-use waljet_integration::{broker, until_true, walsender};
-use waljet_testbed::{Program, Rig, STREAM, connect};
+use waljet_integration::{jetstream_at, until_true, walsender};
+use waljet_testbed::{Nats, NatsCluster, NatsOptions, Pair, Program, Rig, STREAM, connect};
 
-use crate::contestant::Contestant;
+use crate::contestant::{Access, Contestant};
 use crate::debezium::{self, Settings};
 use crate::meter::{Cpu, peak_memory};
 use crate::report::Spread;
@@ -17,6 +17,7 @@ use crate::{is_asked, latency, shrink};
 const USAGE: &str = "\
 usage: ./bench --debezium [OPTION]...
 
+  --cluster    the stream has three replicas, on three servers
   --rounds N   how often each is measured, after the warm-up; 3
   --shrink N   divides the number of events
   --only PART  only `backlog` or `latency`";
@@ -33,11 +34,12 @@ const WARM_UP: Backlog = Backlog { events: 40_000, ..DRAINS[1] };
 const LIMIT: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
-    let (mut rounds, mut by, mut only) = (3, 1, Vec::new());
+    let (mut rounds, mut by, mut only, mut has_cluster) = (3, 1, Vec::new(), false);
     while let Some(arg) = args.next() {
         let mut value = || args.next().with_context(|| format!("{arg} wants a value"));
         match arg.as_str() {
             "--bench" => {}
+            "--cluster" => has_cluster = true,
             "--rounds" => rounds = value()?.parse().context("--rounds wants a number")?,
             "--shrink" => by = shrink(&value()?)?,
             "--only" => only.push(value()?),
@@ -49,20 +51,21 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
         }
     }
     if is_asked(&only, "backlog") {
-        backlogs(rounds, by).await?;
+        backlogs(rounds, by, has_cluster).await?;
     }
     if is_asked(&only, "latency") {
         println!("\nCommit to consumer: {}", LOAD.name);
         // Only one Debezium runs at a time, because a short poll interval keeps it busy even without events.
         for settings in debezium::LATENCY {
-            latencies([Relay::waljet().await?, Relay::debezium(settings).await?], rounds, by).await?;
+            let relays = [Relay::waljet(has_cluster).await?, Relay::debezium(settings, has_cluster).await?];
+            latencies(relays, rounds, by).await?;
         }
     }
     Ok(())
 }
 
-async fn backlogs(rounds: usize, by: u32) -> Result<()> {
-    let mut relays = [Relay::waljet().await?, Relay::debezium(debezium::THROUGHPUT).await?];
+async fn backlogs(rounds: usize, by: u32, has_cluster: bool) -> Result<()> {
+    let mut relays = [Relay::waljet(has_cluster).await?, Relay::debezium(debezium::THROUGHPUT, has_cluster).await?];
     for (backlog, warm_ups) in BACKLOGS {
         let mut runs = [Vec::new(), Vec::new()];
         for round in 0..warm_ups + rounds {
@@ -94,7 +97,8 @@ async fn backlogs(rounds: usize, by: u32) -> Result<()> {
 
 async fn latencies(mut relays: [Relay; 2], rounds: usize, by: u32) -> Result<()> {
     let load = async |relay: &Relay| {
-        latency::load(&relay.rig, &relay.rig.nats.url(), &LOAD, by).await.with_context(|| relay.program.log())
+        let Servers { rig, broker, .. } = &relay.servers;
+        latency::load(rig, broker, &LOAD, by).await.with_context(|| relay.program.log())
     };
     for relay in &mut relays {
         relay.drain(WARM_UP.shrunk(by)).await?;
@@ -120,7 +124,41 @@ async fn latencies(mut relays: [Relay; 2], rounds: usize, by: u32) -> Result<()>
 struct Relay {
     name: String,
     program: Program,
+    servers: Servers,
+}
+
+/// A database with an empty outbox, and a broker with the stream that `waljet init` creates.
+struct Servers {
     rig: Rig,
+    /// Replaces the rig's NATS server.
+    cluster: Option<NatsCluster>,
+    /// The URL of the stream's leader, so that chance does not decide who has the longer way.
+    broker: String,
+}
+
+impl Servers {
+    async fn start(has_cluster: bool) -> Result<Self> {
+        if !has_cluster {
+            let rig = Contestant::DEFAULT.rig().await?;
+            return Ok(Self { broker: rig.nats.url(), rig, cluster: None });
+        }
+        let pair = Pair::newest()?;
+        let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
+        let mut rig = Rig::start(Contestant::DEFAULT.rig_options(&pair)?).await?;
+        rig.use_broker(&cluster.url())?;
+        rig.init().await?;
+        let stream = jetstream_at(&cluster.nodes()[0].url()).await?.get_stream(STREAM).await?;
+        let info = stream.cached_info();
+        ensure!(info.config.num_replicas == 3, "the stream has {} replicas", info.config.num_replicas);
+        let leader = info.cluster.as_ref().and_then(|group| cluster.node(group.leader.as_deref()?));
+        Ok(Self { broker: leader.context("the stream has no leader")?.url(), rig, cluster: Some(cluster) })
+    }
+
+    /// Returns the CPU time that all NATS servers have used so far, in seconds.
+    fn cpu_of_brokers(&self) -> Result<f64> {
+        let brokers = self.cluster.as_ref().map_or(std::slice::from_ref(&self.rig.nats), NatsCluster::nodes);
+        brokers.iter().filter_map(Nats::pid).map(|pid| Ok(Cpu::of(pid)?.total())).sum()
+    }
 }
 
 struct Run {
@@ -128,32 +166,35 @@ struct Run {
     rate: f64,
     /// The contestant's CPU time for an event.
     cpu_micros: f64,
-    /// The NATS server's CPU time for an event.
+    /// The NATS servers' CPU time for an event.
     nats_cpu_micros: f64,
 }
 
 impl Relay {
-    async fn waljet() -> Result<Self> {
-        let rig = Contestant::DEFAULT.rig().await?;
-        let program = Contestant::DEFAULT.start(&rig, None).await?;
-        Ok(Self { name: "waljet".to_owned(), program, rig })
+    async fn waljet(has_cluster: bool) -> Result<Self> {
+        let servers = Servers::start(has_cluster).await?;
+        let access = Access { nats: servers.broker.clone(), ..Access::direct(&servers.rig)? };
+        let program = Contestant::DEFAULT.start_with(&servers.rig, &access, None).await?;
+        Ok(Self { name: "waljet".to_owned(), program, servers })
     }
 
-    async fn debezium(settings: Settings) -> Result<Self> {
-        let rig = Contestant::DEFAULT.rig().await?;
-        let program = Program::start(debezium::configure(&rig, rig.postgres.port(), &rig.nats.url(), settings)?)?;
-        Ok(Self { name: format!("Debezium Server with {}", settings.join(" ")), program, rig })
+    async fn debezium(settings: Settings, has_cluster: bool) -> Result<Self> {
+        let servers = Servers::start(has_cluster).await?;
+        let Servers { rig, broker, .. } = &servers;
+        let program = Program::start(debezium::configure(rig, rig.postgres.port(), broker, settings)?)?;
+        Ok(Self { name: format!("Debezium Server with {}", settings.join(" ")), program, servers })
     }
 
     /// Writes a backlog while PostgreSQL's walsender is frozen, and measures from its thaw to the last stored event.
     async fn drain(&mut self, backlog: Backlog) -> Result<Run> {
-        let Self { name, program, rig } = self;
+        let Self { name, program, servers } = self;
+        let rig = &servers.rig;
         // A busy walsender could hold a lock that the writer needs.
         let is_idle = "EXISTS (SELECT FROM pg_stat_activity WHERE wait_event ILIKE 'WalSenderWaitForWal')";
         until_true(rig, is_idle).await.with_context(|| program.log())?;
         let client = connect(&rig.postgres.url()).await?;
         let sender = walsender(&client).await?;
-        let mut stream = broker(rig).await?.get_stream(STREAM).await?;
+        let mut stream = jetstream_at(&servers.broker).await?.get_stream(STREAM).await?;
         let all = stream.cached_info().state.messages + u64::from(backlog.events);
 
         rig.postgres.freeze_backend(sender).await?;
@@ -162,8 +203,7 @@ impl Relay {
         backlog.write(&client).await?;
         // The backlog's commits do not wait for the disk. This one flushes all of them.
         client.batch_execute("SET synchronous_commit = on; CREATE TABLE flushed (); DROP TABLE flushed").await?;
-        let nats_pid = rig.nats.pid().context("NATS is not running")?;
-        let (before, nats_before, began) = (Cpu::of(program.pid())?, Cpu::of(nats_pid)?, SystemTime::now());
+        let (before, nats_before, began) = (Cpu::of(program.pid())?, servers.cpu_of_brokers()?, SystemTime::now());
         rig.postgres.thaw_backend(sender).await?;
 
         while stream.info().await?.state.messages < all {
@@ -179,7 +219,7 @@ impl Relay {
         Ok(Run {
             rate: events / took.as_secs_f64(),
             cpu_micros: Cpu::of(program.pid())?.since(before).total() * 1e6 / events,
-            nats_cpu_micros: Cpu::of(nats_pid)?.since(nats_before).total() * 1e6 / events,
+            nats_cpu_micros: (servers.cpu_of_brokers()? - nats_before) * 1e6 / events,
         })
     }
 }
