@@ -145,7 +145,7 @@ from_maven_archive() {
     mkdir -p "$folder/download" && (
         cd "$folder/download" &&
             mvn --batch-mode --quiet -Dmaven.repo.local="$PWD/repository" -Dartifact="$2" -DoutputDirectory="$PWD" \
-                org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy &&
+                org.apache.maven.plugins:maven-dependency-plugin:2.10:copy &&
             rm -rf repository && echo "$3  $(echo ./*.tar.gz)" | sha256sum --check --quiet &&
             tar -xzf ./*.tar.gz -C .. --strip-components=1
     ) && rm -rf "$folder/download"
