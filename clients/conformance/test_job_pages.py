@@ -47,9 +47,7 @@ def page() -> Names:
         return f"{user_id}.zip"
 
     names: Names = {"build_export": build_export, "calls": calls}
-    # test_migration.py runs the rest of the page.
-    first_half, _ = (CLIENTS / PAGE).read_text().split("\n## Move a running service\n")
-    for block in re.findall(r"```python\n(.*?)```", first_half, re.DOTALL):
+    for block in re.findall(r"```python\n(.*?)```", (CLIENTS / PAGE).read_text(), re.DOTALL):
         exec(block.replace("backoff=60", "backoff=0.05"), names)
     return names
 

@@ -17,7 +17,7 @@ const OWN_TEST: &[(&str, &str)] = &[
     ("docs/relay/runbook.md", "clients/conformance/test_runbook.py"),
     ("docs/workers/tutorial.md", "integration/tests/pages/tutorial.rs"),
     ("docs/workers/testing.md", "clients/conformance/test_integration_tests.py"),
-    ("docs/workers/migrate-from-a-job-queue.md", "clients/conformance/test_migration.py"),
+    ("docs/workers/migrate-from-a-job-queue.md", "clients/conformance/test_job_pages.py"),
     ("docs/workers/frameworks/go.md", "clients/conformance/test_go.py"),
     ("docs/workers/frameworks/nextjs.md", "clients/typescript/test/projects.ts"),
     ("docs/webhooks/guide.md", "integration/tests/webhooks/examples.rs"),
