@@ -8,7 +8,7 @@ use super::page::Page;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_backfill_writes_only_new_versions_even_after_a_clean_up() -> Result<()> {
-    let mut page = Page::read_section("docs/reference/recipes.md", "Rebuilding lost events")?;
+    let page = Page::read_section("docs/reference/recipes.md", "Rebuilding lost events")?;
     let mut rig = oldest().await?;
     rig.up().await?;
     let (client, service) = (connect(&rig.postgres.url()).await?, connect(&rig.postgres.url()).await?);
@@ -16,7 +16,7 @@ async fn a_second_backfill_writes_only_new_versions_even_after_a_clean_up() -> R
                       CASE WHEN id <= 100 THEN '2026-02-01' ELSE '2026-01-01' END::timestamptz AS updated_at
                   FROM generate_series(1, 150) id";
     client.batch_execute(orders).await?;
-    page.perform(&mut rig, &page.blocks("Prepare")?[0]).await?;
+    page.blocks("Prepare")?[0].perform(&rig).await?;
     let backfill = page.blocks("Write the snapshot events")?.remove(0).text;
     assert_eq!(client.execute(&backfill, &[]).await?, 100);
     assert_eq!(client.execute(&backfill, &[]).await?, 0);
@@ -36,5 +36,6 @@ async fn a_second_backfill_writes_only_new_versions_even_after_a_clean_up() -> R
     let stored = messages(&rig).await?;
     assert_eq!(stored.len(), 101);
     assert_eq!(stored[100].payload, r#"{"status": "paid", "version": 2}"#);
-    page.perform(&mut rig, &page.blocks("Verify the snapshots")?[0]).await
+    page.blocks("Verify the snapshots")?[0].perform(&rig).await?;
+    Ok(())
 }

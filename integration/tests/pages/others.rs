@@ -29,7 +29,7 @@ const OWN_TEST: &[(&str, &str)] = &[
 ];
 
 /// The sections of `docs/reference/recipes.md` that the tests in `migration` follow.
-const SECTIONS_WITH_OWN_TEST: [&str; 2] = ["Migrating from dual writes\n", "Rebuilding lost events\n"];
+const SECTIONS_WITH_OWN_TEST: [&str; 1] = ["Rebuilding lost events\n"];
 
 /// The beginnings of commands that are not run.
 const NOT_RUN: &[&[&str]] = &[
