@@ -1,5 +1,5 @@
 //! Tells the operator how many messages a stream has lost since the checkpoint (the relay's saved state), and how many
-//! of them a recovery can publish again from the outbox tables. It decides nothing.
+//! of them a recovery can publish again from the outbox tables. A repair that leaves some behind is incomplete.
 
 use std::collections::HashSet;
 
@@ -30,15 +30,14 @@ impl StreamLoss<'_> {
         backend: &impl Rows,
         server_state: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
-    ) -> u64 {
+    ) -> Result<u64, Fault> {
         let stream = backend.stream_name();
         let lost = self.count_lost_messages();
         if lost == 0 {
-            return 0;
+            return Ok(0);
         }
-        // A failure is ignored: the count is only for the report, and the recovery does not depend on it.
         let rows = if server_state.rows_have_xid {
-            self.count_restorable_rows(backend, server_state, kept, stored).await.ok()
+            Some(self.count_restorable_rows(backend, server_state, kept, stored).await?)
         } else {
             None
         };
@@ -58,7 +57,7 @@ impl StreamLoss<'_> {
                  is not known", counted(lost, "message")
             ),
         }
-        missing.unwrap_or(0)
+        Ok(missing.unwrap_or(0))
     }
 
     /// Returns how many messages were lost: those after the last one that is known to have survived.

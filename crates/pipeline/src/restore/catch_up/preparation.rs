@@ -102,7 +102,7 @@ impl Recovery {
         }
         let mut without_row = 0;
         if !has_evidence {
-            without_row = initial.report_loss(backend, &catch_up, known.as_ref()).await;
+            without_row = initial.report_loss(backend, &catch_up, known.as_ref()).await?;
             if let Some(recorder) = &recorder {
                 recorder.remove_boundary().await?;
             }
@@ -359,10 +359,10 @@ impl InitialState {
         backend: &impl RecoveryBackend,
         catch_up: &TableCatchUp,
         known: Option<&Visible>,
-    ) -> u64 {
+    ) -> Result<u64, Fault> {
         let (Some(last_known_stream), Some(BrokerComparison { now, .. })) = (&self.last_known_stream, self.loss())
         else {
-            return 0;
+            return Ok(0);
         };
         StreamLoss { last_known_stream, visible: self.visible(), now }
             .report(backend, &self.server_state, (catch_up.kept.as_ref(), known))
