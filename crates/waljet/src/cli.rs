@@ -61,8 +61,8 @@ use crate::{signal, telemetry};
 ///
 /// Each committed event is stored once and in order, even if waljet, NATS or PostgreSQL crashes.
 #[derive(Debug, Parser)]
-#[command(name = "waljet", bin_name = "waljet", version, propagate_version = false, after_help = EXIT_CODES, disable_help_subcommand = true)]
-#[command(override_help = help::overview())]
+#[command(name = "waljet", bin_name = "waljet", version, propagate_version = false, after_help = EXIT_CODES)]
+#[command(override_help = help::overview(), mut_subcommands = help::complete)]
 pub(crate) struct Cli {
     /// The flags that every command accepts.
     #[command(flatten)]
@@ -84,16 +84,16 @@ const EXIT_CODES: &str = "Exit codes: 0 means success, 1 a failure, 2 invalid us
 pub(crate) struct Global {
     /// The configuration file; without this flag, `waljet.toml` is read if it exists
     // Commands in hints repeat this flag, and may be pasted after a shell alias that already passes it.
-    #[arg(long, global = true, value_name = "FILE", overrides_with = "config")]
+    #[arg(long, global = true, value_name = "FILE", overrides_with = "config", help_heading = help::COMMON)]
     pub(crate) config: Option<PathBuf>,
     /// Write the log as text or as JSON [default: log.format]
-    #[arg(long, global = true, value_name = "FORMAT")]
+    #[arg(long, global = true, value_name = "FORMAT", help_heading = help::COMMON)]
     pub(crate) log_format: Option<LogFormat>,
     /// The name of the replication slot to use or create [default: postgres.slot]
-    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(long, global = true, value_name = "NAME", help_heading = help::COMMON)]
     slot: Option<String>,
     /// The publication that contains the outbox [default: postgres.publication]
-    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(long, global = true, value_name = "NAME", help_heading = help::COMMON)]
     publication: Option<String>,
     /// Whether the command reads, writes or deletes data on its servers.
     #[arg(skip)]

@@ -66,6 +66,33 @@ fn the_help_fits_one_screen_and_names_each_command() {
 }
 
 #[test]
+fn the_help_command_prints_the_same_as_the_help_flag() {
+    for command in ["", "replay", "slot", "slot drop"] {
+        let (code, help, err) = run_to_exit(&mut waljet(&format!("help {command}")));
+        assert_eq!((code, err.as_str()), (0, ""), "{command}");
+        assert_eq!(help, run_to_exit(&mut waljet(&format!("{command} --help"))).1);
+    }
+}
+
+#[test]
+fn the_help_lists_own_flags_together_and_common_flags_only_where_they_have_an_effect() {
+    let flags = |text: &str| {
+        let names = text.lines().filter_map(|line| line.strip_prefix("      --")?.split(' ').next());
+        names.collect::<Vec<_>>().join(" ")
+    };
+    for (command, own, common) in [
+        ("slot advance", "to yes json", "config log-format slot publication"),
+        ("consumers accept-gap", "replay restored yes database json", "config log-format slot publication"),
+        ("targets show", "limit json", "config log-format"),
+        ("schema", "since", ""),
+    ] {
+        let (_, help, _) = run_to_exit(&mut waljet(&format!("{command} --help")));
+        let (before, after) = help.split_once("\nCommon options:\n").unwrap_or((&help, ""));
+        assert_eq!((flags(before).as_str(), flags(after).as_str()), (own, common), "{help}");
+    }
+}
+
+#[test]
 fn a_wrong_command_line_is_usage() {
     for args in ["", "frobnicate", "slot advance", "slot advance --to nowhere", "run --frobnicate"] {
         let (code, out, err) = run_to_exit(&mut waljet(args));

@@ -204,7 +204,7 @@ fn command_lines(page: &str) -> Vec<Vec<String>> {
 }
 
 /// Splits a line as a shell does, up to a comment or another command.
-fn words(line: &str) -> Vec<String> {
+pub(super) fn words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), String::new(), None);
     for c in line.chars() {
         match (quote, c) {
