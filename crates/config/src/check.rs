@@ -141,7 +141,8 @@ fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
         }
     }
     // A client certificate needs its key, and the reverse. One of the two may come from the URL instead of a key.
-    if !libpq::options(values).is_ok_and(|all| all.get("sslcert").and(all.get("sslkey")).is_some()) {
+    let has_both = libpq::options(values).is_ok_and(|all| all.get("sslcert").and(all.get("sslkey")).is_some());
+    if !has_both && values.absent_file("postgres.url").is_none() {
         faults.extend(values.needs("postgres.sslcert", "postgres.sslkey"));
         faults.extend(values.needs("postgres.sslkey", "postgres.sslcert"));
     }

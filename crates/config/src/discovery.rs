@@ -9,6 +9,7 @@ use super::address::Address;
 use super::database_url::{DATABASE_URL, exported};
 use super::layers::combine;
 use super::origin::{GivenValue, ValueOrigin};
+use super::resolve::AbsentSecrets;
 use super::running::{ProcessCommand, Settings};
 use super::servers::{self, NATS_URL, PART_KEYS, SERVER_KEYS};
 
@@ -73,7 +74,7 @@ fn named_database(process: ProcessCommand, given: &[GivenValue]) -> Option<Addre
     };
     let given: Vec<GivenValue> = given.iter().filter(|one| !is_passed_over(one)).cloned().collect();
     servers::database(&given).ok()?;
-    combine(given, &mut Vec::new()).named_database()
+    combine(given, AbsentSecrets::Fail, &mut Vec::new()).named_database()
 }
 
 #[cfg(test)]

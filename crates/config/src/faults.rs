@@ -6,7 +6,7 @@ use waljet_job::halt;
 
 use super::key::variable;
 use super::resolve::{ConfigFileState, Effective};
-use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
+use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE, SECRET_FILE};
 
 impl Effective {
     /// Formats a key as `key (origin)`.
@@ -30,6 +30,22 @@ impl Effective {
             )),
             _ => fault.hint(format!("set {path} in the configuration file, or the environment variable {variable}")),
         })
+    }
+
+    /// Says that the file of a key does not exist, if that is so.
+    fn absence(&self, path: &str) -> Option<String> {
+        let (file, origin) = (self.absent_file(path)?, &self.entry(path)?.origin);
+        Some(format!("{path}_file ({origin}): file {file:?} does not exist"))
+    }
+
+    /// Describes each secret file that does not exist.
+    pub fn absent_secrets(&self) -> Vec<String> {
+        self.entries.iter().filter_map(|entry| self.absence(&entry.path)).collect()
+    }
+
+    /// Returns an error if the file of a key does not exist; `why` says what the command needs the value for.
+    pub fn needed_secret(&self, path: &str, why: &str) -> Option<Fault> {
+        Some(halt(SECRET_FILE, format!("{}, but {why}", self.absence(path)?)))
     }
 
     /// Returns the error for two keys that exclude each other.

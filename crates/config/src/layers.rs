@@ -13,18 +13,18 @@ use waljet_fault::Fault;
 use waljet_postgres::read_text;
 
 use super::origin::GivenValue;
-use super::resolve::{Effective, resolve};
+use super::resolve::{AbsentSecrets, Effective, resolve_with};
 use super::{libpq, sanitize, servers};
 
 /// Returns the effective value of each key.
-pub(crate) fn combine(mut given: Vec<GivenValue>, faults: &mut Vec<Fault>) -> Effective {
+pub(crate) fn combine(mut given: Vec<GivenValue>, absent: AbsentSecrets, faults: &mut Vec<Fault>) -> Effective {
     match servers::database(&given) {
         Ok(url) => given.extend(url),
         Err(fault) => faults.push(fault),
     }
     given.extend(servers::nats());
     sanitize::clean_up_values(&mut given, std::env::home_dir().as_deref());
-    let mut effective = resolve(&given, &read_cached, faults);
+    let mut effective = resolve_with(&given, &read_cached, absent, faults);
     // `postgres.url` replaces keys from lower layers, and the `PG*` variables supply the options that are still unset.
     libpq::apply_url_precedence(&mut effective);
     libpq::fill(&mut effective, &std::env::vars_os().collect::<Vec<_>>(), faults);

@@ -60,7 +60,7 @@ pub use libpq::typed as typed_database;
 use origin::{GivenValue, ValueOrigin};
 pub use reference::reference;
 use resolve::ConfigFileState;
-pub use resolve::Effective;
+pub use resolve::{AbsentSecrets, Effective};
 pub use running::{ProcessCommand, Settings};
 pub(crate) use servers::ServerSelection;
 pub use servers::{NATS_URL, nats_server};
@@ -89,6 +89,8 @@ pub struct Inputs {
     /// The settings that `waljet serve` has stored in the database, if this command cannot reach its built-in NATS
     /// server.
     pub stored: Option<StoredSettings>,
+    /// What to do if the file of a secret does not exist.
+    pub absent_secrets: AbsentSecrets,
 }
 
 /// The complete, validated configuration.
@@ -209,7 +211,7 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     if let Some(stored) = &inputs.stored {
         stored.add_to(&mut given, &file);
     }
-    let mut effective = layers::combine(given, &mut faults);
+    let mut effective = layers::combine(given, inputs.absent_secrets, &mut faults);
     effective.file = file;
     effective.ignored = ignored;
     // The built-in NATS server is used if the settings of a `waljet serve` came from the database, or if they came

@@ -202,12 +202,17 @@ pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
     Ok(options)
 }
 
+/// Stands in for a `postgres.url` whose file does not exist. Its host never resolves, and its `sslmode` is compatible
+/// with all other options.
+const UNKNOWN_URL: &str = "postgres://unknown@unknown.invalid/unknown?sslmode=verify-full";
+
 /// Reads `postgres.url`, which may be unset.
 fn url(effective: &Effective) -> Result<Conninfo, Fault> {
     match effective.value("postgres.url") {
         Some(ConfigValue::Urls(urls)) => {
             Conninfo::parse(&urls.concat()).map_err(|fault| redact_url_error(effective, fault))
         }
+        _ if effective.absent_file("postgres.url").is_some() => Conninfo::parse(UNKNOWN_URL),
         _ => Ok(Conninfo::default()),
     }
 }

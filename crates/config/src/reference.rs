@@ -24,7 +24,8 @@ If these keys are not set, every command uses the [`DATABASE_URL` and `NATS_URL`
 [`waljet serve`](../workers/deployment.md) has different defaults for `postgres.source`, `postgres.on_gap`, `[nats]` and `[retention]`.
 
 `waljet config show` prints the effective values and their sources, without secrets. `waljet config validate` checks your configuration
-without connecting to a server. Unknown keys and unknown `WALJET_` variables are rejected.
+without connecting to a server. Unknown keys and unknown `WALJET_` variables are rejected. In a CI job that has no secret files, you can
+still run `waljet config validate`, `waljet config nats-permissions` and `waljet init --print`.
 
 After you change a key, restart the process. Only changes to [`[[targets]]`](../webhooks/operations.md#endpoints-of-your-own) and
 [secret files](security.md#rotating-secrets) take effect without a restart.

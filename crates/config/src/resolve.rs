@@ -89,8 +89,18 @@ pub struct ResolvedKey {
     pub value: Option<ConfigValue>,
     /// Where the value comes from.
     pub origin: ValueOrigin,
-    /// The file that a secret was read from.
+    /// The file that a secret was read from. If the key has no value, the file does not exist.
     pub secret_file: Option<String>,
+}
+
+/// What to do if the file of a secret does not exist.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AbsentSecrets {
+    /// Report an error.
+    #[default]
+    Fail,
+    /// Treat the key as set to an unknown value. The resulting configuration must not be used to connect to a server.
+    Allow,
 }
 
 impl Effective {
@@ -136,14 +146,30 @@ impl Effective {
         self.faulty.contains(path) || self.entry(path).is_some_and(is_chosen)
     }
 
-    /// Returns whether a key has a value from any source, including its default, or was given an invalid one.
+    /// Returns whether a key has a value from any source, including its default, or was given an invalid or
+    /// unknown one.
     pub fn is_set(&self, path: &str) -> bool {
-        self.faulty.contains(path) || self.value(path).is_some()
+        self.faulty.contains(path) || self.value(path).is_some() || self.absent_file(path).is_some()
+    }
+
+    /// Returns the file that should contain the value of a key, if that file does not exist.
+    pub(super) fn absent_file(&self, path: &str) -> Option<&str> {
+        self.entry(path).filter(|entry| entry.value.is_none())?.secret_file.as_deref()
     }
 }
 
 /// Chooses and reads the value of every key, and adds all faults to `faults`.
 pub(crate) fn resolve(given: &[GivenValue], read: ReadFile<'_>, faults: &mut Vec<Fault>) -> Effective {
+    resolve_with(given, read, AbsentSecrets::Fail, faults)
+}
+
+/// Like [`resolve`], with a choice of what happens if the file of a secret does not exist.
+pub(crate) fn resolve_with(
+    given: &[GivenValue],
+    read: ReadFile<'_>,
+    absent: AbsentSecrets,
+    faults: &mut Vec<Fault>,
+) -> Effective {
     let mut by_path = GivenByPath::new();
     for one in given {
         by_path.entry(&one.path).or_default().push(one);
@@ -158,7 +184,7 @@ pub(crate) fn resolve(given: &[GivenValue], read: ReadFile<'_>, faults: &mut Vec
     let misspelt = named.iter().filter_map(|unknown| intended_key(unknown, &by_path)).collect();
     let mut effective = Effective { misspelt, ..Effective::default() };
     for (key, path) in paths(given, faults) {
-        let entry = match choose(key, &path, &by_path, read) {
+        let entry = match choose(key, &path, &by_path, read, absent) {
             Ok(entry) => entry,
             Err(fault) => {
                 faults.push(fault);
@@ -250,7 +276,13 @@ fn unknown_key(given: &GivenValue) -> Fault {
 }
 
 /// Returns the entry for a key from the source with the highest precedence that sets it, or `None` if none does.
-fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) -> Result<Option<ResolvedKey>, Fault> {
+fn choose(
+    key: &Key,
+    path: &str,
+    given: &GivenByPath<'_>,
+    read: ReadFile<'_>,
+    absent: AbsentSecrets,
+) -> Result<Option<ResolvedKey>, Fault> {
     let mut candidates = given.get(path).cloned().unwrap_or_default();
     if key.has_file_twin() {
         candidates.extend(given.get(format!("{path}_file").as_str()).into_iter().flatten().copied());
@@ -275,9 +307,14 @@ fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) ->
             format!("{} ({origin}): expected the path of a file, found {found}", winner.path),
         ));
     };
-    let secret = read_secret(&winner.path, &origin, &file, read)?;
-    let value = parse(key, &path, &RawValue::Untyped(secret), &origin)?;
-    Ok(Some(ResolvedKey { path, value: Some(value), origin, secret_file: Some(file) }))
+    let value = match read(Path::new(&file)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && absent == AbsentSecrets::Allow => None,
+        contents => {
+            let secret = secret_in(&winner.path, &origin, &file, contents)?;
+            Some(parse(key, &path, &RawValue::Untyped(secret), &origin)?)
+        }
+    };
+    Ok(Some(ResolvedKey { path, value, origin, secret_file: Some(file) }))
 }
 
 /// Parses a value of the key's kind. The error says what was expected, what was found, and where it was set.
@@ -312,10 +349,10 @@ fn parse(key: &Key, path: &str, raw: &RawValue, origin: &ValueOrigin) -> Result<
     })
 }
 
-/// Reads a secret from a file, without the trailing newline that editors and `echo` add.
-fn read_secret(path: &str, origin: &ValueOrigin, file: &str, read: ReadFile<'_>) -> Result<String, Fault> {
+/// Returns the secret in the contents of a file, without the trailing newline that editors and `echo` add.
+fn secret_in(path: &str, origin: &ValueOrigin, file: &str, contents: io::Result<String>) -> Result<String, Fault> {
     let what = |what: &str| halt(SECRET_FILE, format!("{path} ({origin}): file {file:?} {what}"));
-    let text = read(Path::new(file)).map_err(|error| {
+    let text = contents.map_err(|error| {
         let hint = match error.kind() {
             io::ErrorKind::InvalidData => "save it as plain text in UTF-8",
             _ => "check the path, and that the user of this process may read the file",

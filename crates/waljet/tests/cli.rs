@@ -201,6 +201,58 @@ fn only_printed_grants_need_to_know_the_database() {
 }
 
 #[test]
+fn a_ci_job_needs_no_secret_files() {
+    let directory = empty_directory("ci");
+    let url = |scheme: &str, port: u16| format!("{scheme}://app:hunter2@127.0.0.1:{port}");
+    let secrets = [
+        ("postgres.url", url("postgres", CLOSED_PORTS[0]) + "/shop"),
+        ("postgres.password", "hunter2".to_owned()),
+        ("nats.url", url("nats", CLOSED_PORTS[1])),
+        ("nats.password", "hunter2".to_owned()),
+        ("admin.token", "x".repeat(32)),
+        ("dispatch.databases", url("postgres", CLOSED_PORTS[0]) + "/billing"),
+    ];
+    let files = secrets.each_ref().map(|(key, _)| format!("{key}_file = '{key}.txt'\n")).concat();
+    let rest = "nats.user = 'app'\npostgres.sslnegotiation = 'direct'\npostgres.sslmode = 'require'\n";
+    std::fs::write(directory.join("waljet.toml"), files + rest).unwrap();
+    let command = |args: &str| {
+        let mut command = waljet(args);
+        command.current_dir(&directory);
+        command
+    };
+    let run = |args: &str| run_to_exit(&mut command(args));
+
+    let (code, _, err) = run("config validate");
+    assert!(code == 0 && err.ends_with("the configuration is valid\n"), "{err}");
+    for (key, _) in &secrets {
+        assert!(err.contains(&format!("\"{key}.txt\" does not exist, so its contents were not checked")), "{err}");
+    }
+    let (code, _, err) = run_to_exit(command("config validate").env("WALJET_NATS__TOKEN", "hunter2"));
+    assert!(code == 2 && err.contains("[config-conflict]"), "{err}");
+    for args in ["run", "init", "check", "status", "config show", "init --print --grant-to relay"] {
+        let (code, _, err) = run(args);
+        assert!(code == 2 && err.contains("[secret-file]"), "{args}: {err}");
+    }
+    let (code, out, err) =
+        run_to_exit(command("init --print --grant-to relay").env("WALJET_POSTGRES__URL", "postgres://relay@db/shop"));
+    assert!(code == 0 && out.contains("ON DATABASE \"shop\""), "{err}");
+
+    // The output is the same as with the files.
+    let printing = ["config nats-permissions", "init --print", "init --print --deliver", "init --print --tables-only"];
+    let printed = printing.map(run);
+    assert!(printed.iter().all(|(code, ..)| *code == 0), "{printed:?}");
+    for (key, value) in &secrets {
+        std::fs::write(directory.join(format!("{key}.txt")), value).unwrap();
+    }
+    assert_eq!(printed, printing.map(run));
+    assert_eq!(run("config validate"), (0, String::new(), "the configuration is valid\n".to_owned()));
+
+    // A file that exists is still checked.
+    std::fs::write(directory.join("admin.token.txt"), "short").unwrap();
+    assert_eq!(run("config validate").0, 2);
+}
+
+#[test]
 fn run_names_an_address_that_is_taken() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();

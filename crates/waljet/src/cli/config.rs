@@ -2,8 +2,8 @@
 
 use clap::{Subcommand, ValueEnum};
 use waljet_config::detected::parse_table;
-use waljet_config::{is_subject_prefix, read, reference, show, show_json};
-use waljet_job::{Exit, Failure};
+use waljet_config::{AbsentSecrets, Inputs, is_subject_prefix, read, reference, show, show_json};
+use waljet_job::{Exit, Failure, Reporter};
 use waljet_ops::detect::detect;
 use waljet_ops::nats_permissions::{self, DEFAULT_INBOX, Permissions};
 use waljet_postgres::TableName;
@@ -36,7 +36,10 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Validate the configuration and report all errors, without connecting to any server
+    /// Validate the configuration and report all errors, without connecting to any server.
+    ///
+    /// If a secret file such as `postgres.password_file` does not exist, the command prints a warning and checks the
+    /// rest. You can therefore run it in a CI job that has no secrets.
     Validate,
     /// Print all keys as Markdown
     Reference,
@@ -74,6 +77,7 @@ fn inbox_prefix(text: &str) -> Result<String, &'static str> {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
+    let without_secrets = || Inputs { absent_secrets: AbsentSecrets::Allow, ..global.inputs() };
     match command {
         Command::Detect { table, stream, json } => {
             let choice = block_on(global.resolve_servers(read_quietly(global.inputs())?))?;
@@ -91,13 +95,18 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             load(&inputs)?;
         }
         Command::Validate => {
-            read_quietly(global.inputs())?;
+            let (effective, _) = read(&read_quietly(without_secrets())?.inputs);
+            for absence in effective.absent_secrets() {
+                global.terminal().warn(&format!("{absence}, so its contents were not checked").into());
+            }
             print_note("the configuration is valid");
         }
         Command::Reference => print_data(&reference())?,
         Command::NatsPermissions { user, worker_inbox, json } => {
             let permissions = match user {
-                NatsUser::Process => nats_permissions::of_process(&read_quietly(global.inputs())?.config, worker_inbox),
+                NatsUser::Process => {
+                    nats_permissions::of_process(&read_quietly(without_secrets())?.config, worker_inbox)
+                }
                 NatsUser::Worker => nats_permissions::of_worker(worker_inbox),
             };
             return global.print(permissions, *json, Permissions::server_configuration);

@@ -2,7 +2,7 @@
 //! `--consumer` or `--deliver`, it sets up only the tables of a consumer or of webhooks.
 
 use clap::Args;
-use waljet_config::{Config, Inputs, typed_database};
+use waljet_config::{AbsentSecrets, Config, Inputs, typed_database};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_job::{Exit, Failure, Reporter};
 use waljet_ops::admission;
@@ -93,7 +93,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     if args.consumer {
         return consumer(global, args, &roles).map(|()| Exit::Done);
     }
-    let choice = read_quietly(inputs(global, args))?;
+    let choice = read_quietly(inputs(global, args)?)?;
     let Init { partitioned, failover, backfill, skip_existing, timers, .. } = *args;
     let (condition, with) = (args.condition.clone(), CompanionPart::all(&args.with));
     let mut request = InitRequest {
@@ -177,17 +177,23 @@ async fn resolve_own_database(global: &Global, choice: Choice) -> Result<Config,
     Box::pin(admission::objection_to_init(&config)).await.map_or(Ok(config), |refusal| Err(refusal.into()))
 }
 
-/// Returns the configuration inputs. Printed SQL needs the database name only for grants, so `--print` without grants
-/// fills in placeholders for a database that is not configured.
-fn inputs(global: &Global, args: &Init) -> Inputs {
-    let mut inputs = global.inputs();
-    if args.print && args.grant_to.is_none() && args.producer.is_none() {
-        let (given, _) = waljet_config::read(&inputs);
+/// Returns the configuration inputs. Printed SQL needs no secrets, and needs the database name only for grants. So
+/// `--print` without grants fills in placeholders for a database that is not configured.
+fn inputs(global: &Global, args: &Init) -> Result<Inputs, Failure> {
+    if !args.print {
+        return Ok(global.inputs());
+    }
+    let mut inputs = Inputs { absent_secrets: AbsentSecrets::Allow, ..global.inputs() };
+    let (given, _) = waljet_config::read(&inputs);
+    if args.grant_to.is_none() && args.producer.is_none() {
         let is_missing = |key: &&str| !given.is_set("postgres.url") && !given.is_set(key);
         let missing = ["postgres.host", "postgres.user"].into_iter().filter(is_missing);
         inputs.flags.extend(missing.map(|key| (key, "--print", "unused".to_owned())));
+    } else if let Some(fault) = given.needed_secret("postgres.url", "the grants need the database name from it") {
+        let hint = "set WALJET_POSTGRES__URL instead, to a URL without a password such as postgres://relay@db/shop";
+        return Err(Failure::usage([fault.hint(hint)]));
     }
-    inputs
+    Ok(inputs)
 }
 
 /// Runs `init --consumer`, which needs no configuration with `--print` or `--database`.
