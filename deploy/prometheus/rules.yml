@@ -57,9 +57,8 @@ groups:
         annotations:
           summary: No relay is running for slot {{ $labels.slot }} of {{ $labels.database }}
           description: >-
-            Prometheus cannot reach any relay for this slot. Start one with waljet run; PostgreSQL retains WAL until you do. If you no
-            longer need the slot, drop it with waljet slot drop --yes, but check first: the slot may hold the only copy of unpublished
-            events, or belong to another program.
+            Prometheus cannot reach any relay for this slot, and PostgreSQL retains WAL until one runs. Run waljet status to see why. If it
+            reports that events may be missing, run waljet repair. Then start the relay again.
           runbook: docs/reference/alerts.md#waljetgone
 
       - alert: WaljetStalled
@@ -273,18 +272,34 @@ groups:
           runbook: docs/reference/alerts.md#waljetdurableconsumerstuck
 
       - alert: WaljetConsumerLate
-        expr: min without (instance, pod) (waljet_consumer_lag_seconds) > 300
-        for: 2m
+        # waljet status reports the same lag as a problem. A durable consumer has no database label.
+        expr: min without (instance, pod) (waljet_consumer_lag_seconds or waljet_durable_consumer_lag_seconds) >= 60
+        for: 6m
         labels:
           severity: warning
         annotations:
-          summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} is {{ $value | humanizeDuration }} late
+          summary: Consumer {{ $labels.consumer }}{{ with $labels.database }} of {{ . }}{{ end }} is {{ $value | humanizeDuration }} late
           description: >-
             Why its events are waiting:{{ range printf "max by (cause) (waljet_consumer_wait_cause{consumer=%q, database=%q})"
             $labels.consumer $labels.database | query | sortByLabel "cause" }} {{ .Labels.cause }};
             {{- else }} its handlers may be too slow;{{ end }}
             see waljet consumers.
           runbook: docs/reference/alerts.md#waljetconsumerlate
+
+      - alert: WaljetConsumerNeedsOperator
+        # The problems of a consumer that have no alert of their own. They need not cause any lag.
+        expr: >-
+          max without (instance, pod) (
+            waljet_consumer_wait_cause{cause=~"no start|no stream|no dispatcher|stalled|unnamed stream|skipped events"}
+          ) unless on (consumer, database) max without (instance, pod) (waljet_consumer_running) == 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Consumer {{ $labels.consumer }} of {{ $labels.database }} needs an operator: {{ $labels.cause }}'
+          description: >-
+            The consumer is not receiving some or all of its events. waljet status explains the cause, and prints how to fix it.
+          runbook: docs/reference/alerts.md#waljetconsumerneedsoperator
 
       - alert: WaljetConsumerDeadLetters
         expr: >-
@@ -515,14 +530,14 @@ groups:
       - alert: WaljetTargetBehind
         expr: >-
           max without (instance, pod) (waljet_target_lag_seconds > 3600
-          and waljet_target_healthy == 1 and waljet_target_paused == 0 and waljet_target_dead_letters == 0)
+          and waljet_target_healthy == 1 and waljet_target_dead_letters == 0)
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: An event for webhook target {{ $labels.target }} has been waiting for {{ $value | humanizeDuration }}
           description: >-
-            The target accepts events, but it is too slow or rejects some of them. See waljet targets show NAME.
+            The target is paused, is too slow, or rejects some events. See waljet targets show NAME.
           runbook: docs/reference/alerts.md#waljettargetbehind
 
       - alert: WaljetTargetDeadLetters

@@ -162,9 +162,8 @@ tests:
             exp_annotations:
               summary: No relay is running for slot waljet of db:5432/shop
               description: >-
-                Prometheus cannot reach any relay for this slot. Start one with waljet run; PostgreSQL retains WAL until you do. If you no
-                longer need the slot, drop it with waljet slot drop --yes, but check first: the slot may hold the only copy of unpublished
-                events, or belong to another program.
+                Prometheus cannot reach any relay for this slot, and PostgreSQL retains WAL until one runs. Run waljet status to see why. If it
+                reports that events may be missing, run waljet repair. Then start the relay again.
               runbook: docs/reference/alerts.md#waljetgone
 
   - name: no relay at all
@@ -426,6 +425,52 @@ tests:
               description: 'Why its events are waiting: its handlers may be too slow; see waljet consumers.'
               runbook: docs/reference/alerts.md#waljetconsumerlate
 
+  - name: a consumer and a durable consumer stay a little late, and another one catches up
+    interval: 1m
+    input_series:
+      - { series: 'waljet_consumer_lag_seconds{instance="a", consumer="mail", database="shop"}', values: 90x9 }
+      - { series: 'waljet_durable_consumer_lag_seconds{instance="a", consumer="mail"}', values: 90x9 }
+      - { series: 'waljet_durable_consumer_lag_seconds{instance="a", consumer="brief"}', values: 200x4 0x4 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: WaljetConsumerLate
+      - eval_time: 7m
+        alertname: WaljetConsumerLate
+        exp_alerts:
+          - exp_labels: { severity: warning, consumer: mail, database: shop }
+            exp_annotations:
+              summary: Consumer mail of shop is 1m 30s late
+              description: 'Why its events are waiting: its handlers may be too slow; see waljet consumers.'
+              runbook: docs/reference/alerts.md#waljetconsumerlate
+          - exp_labels: { severity: warning, consumer: mail }
+            exp_annotations:
+              summary: Consumer mail is 1m 30s late
+              description: 'Why its events are waiting: its handlers may be too slow; see waljet consumers.'
+              runbook: docs/reference/alerts.md#waljetconsumerlate
+
+  - name: consumers have problems without any lag, and each raises one alert
+    interval: 1m
+    input_series:
+      - { series: 'waljet_consumer_wait_cause{instance="a", consumer="a", database="shop", cause="no start"}', values: 1x20 }
+      - { series: 'waljet_consumer_wait_cause{instance="a", consumer="b", database="shop", cause="no stream"}', values: 1x20 }
+      - { series: 'waljet_consumer_wait_cause{instance="a", consumer="c", database="shop", cause="no dispatcher"}', values: 1x20 }
+      - { series: 'waljet_consumer_wait_cause{instance="a", consumer="d", database="shop", cause="stalled"}', values: 1x20 }
+      - { series: 'waljet_consumer_wait_cause{instance="a", consumer="e", database="shop", cause="unnamed stream"}', values: 1x20 }
+      - { series: 'waljet_consumer_wait_cause{instance="a", consumer="f", database="shop", cause="skipped events"}', values: 1x20 }
+      - { series: 'waljet_consumer_wait_cause{instance="b", consumer="f", database="shop", cause="skipped events"}', values: 1x20 }
+      - { series: 'waljet_consumer_running{instance="a", consumer="f", database="shop"}', values: 1x20 }
+      - { series: 'waljet_consumer_wait_cause{instance="a", consumer="normal", database="shop", cause="limited"}', values: 1x20 }
+      - { series: 'waljet_consumer_wait_cause{instance="a", consumer="stopped", database="shop", cause="no dispatcher"}', values: 1x20 }
+      - { series: 'waljet_consumer_running{instance="a", consumer="stopped", database="shop"}', values: 0x20 }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing", alertname="WaljetConsumerNeedsOperator"}
+        eval_time: 9m
+      - expr: sum by (alertname) (ALERTS{alertstate="firing", alertname=~"WaljetConsumer.*"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="WaljetConsumerNeedsOperator"}', value: 6 }
+          - { labels: '{alertname="WaljetConsumerStopped"}', value: 1 }
+
   - name: a durable consumer gets a message twice, and is later stuck for good
     interval: 1m
     input_series:
@@ -484,17 +529,19 @@ tests:
         exp_samples:
           - { labels: '{name="acme"}', value: 1 }
 
-  - name: a backlog that grows old, unless another alert or a pause explains it
+  - name: a backlog that grows old, also behind a pause, unless another alert explains it
     interval: 1m
     input_series:
       - { series: 'waljet_target_lag_seconds{instance="a", target="slow"}', values: 0+60x90 }
       - { series: 'waljet_target_healthy{instance="a", target="slow"}', values: 1x90 }
-      - { series: 'waljet_target_paused{instance="a", target="slow"}', values: 0x90 }
       - { series: 'waljet_target_dead_letters{instance="a", target="slow"}', values: 0x90 }
       - { series: 'waljet_target_lag_seconds{instance="a", target="paused"}', values: 0+60x90 }
       - { series: 'waljet_target_healthy{instance="a", target="paused"}', values: 1x90 }
       - { series: 'waljet_target_paused{instance="a", target="paused"}', values: 1x90 }
       - { series: 'waljet_target_dead_letters{instance="a", target="paused"}', values: 0x90 }
+      - { series: 'waljet_target_lag_seconds{instance="a", target="down"}', values: 0+60x90 }
+      - { series: 'waljet_target_healthy{instance="a", target="down"}', values: 0x90 }
+      - { series: 'waljet_target_dead_letters{instance="a", target="down"}', values: 0x90 }
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertstate="firing", alertname="WaljetTargetBehind"}[70m])
         eval_time: 70m
@@ -503,6 +550,7 @@ tests:
         eval_time: 75m
         exp_samples:
           - { labels: '{target="slow"}', value: 1 }
+          - { labels: '{target="paused"}', value: 1 }
 
   - name: the parts of a second process fail for a moment, then for good, and then those of the first one, too
     interval: 1m
