@@ -99,7 +99,11 @@ impl TestServer {
         let [by_sql, by_stream] = [sql(&options).await, stream(&options).await];
         let words = |result: &Result<bool, Fault>| match result {
             Ok(encrypted) => format!("encrypted: {encrypted}"),
-            Err(fault) => format!("{} {} ({:?})", fault.code, fault.message, fault.hint),
+            // The hint for an expired certificate ends with the present time, which differs between the attempts.
+            Err(fault) => {
+                let hint = fault.hint.as_deref().and_then(|hint| hint.split("; it is 20").next());
+                format!("{} {} ({hint:?})", fault.code, fault.message)
+            }
         };
         assert_eq!(words(&by_sql), words(&by_stream), "{more}");
         by_sql
