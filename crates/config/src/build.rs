@@ -232,7 +232,7 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
         let assumed = named_by_preset.into_iter().map(str::to_owned).filter(|name| !all.contains(name)).collect();
         SourceTable {
             name: TableName::new(&table.schema, &table.name),
-            columns: all,
+            columns: all.into(),
             assumed,
             further: columns.further.iter().chain(&columns.optional_in_templates).cloned().collect(),
             plain_ids: outbox.event_ids(table) == EventIds::Plain,
@@ -347,7 +347,7 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
         };
         let json_only = values.text(&format!("{section}.payload_format")) == "json";
         let id_prefix = values.plain(&format!("{section}.id_prefix"));
-        tables.push(OutboxTable { schema, name, columns, json_only, id_prefix, body });
+        tables.push(OutboxTable { schema, name, columns: columns.into(), json_only, id_prefix, body });
     }
 
     // A logical message has no columns, so routing and headers read the JSON members with these names instead.

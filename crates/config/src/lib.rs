@@ -275,7 +275,7 @@ mod tests {
         let config = parsed("[postgres]\nurl = \"postgres://a@b/c\"\n");
         assert_eq!(config.relay.source.slot, "waljet");
         let [table] = config.relay.outbox.tables.as_slice() else { panic!("one table") };
-        assert_eq!((table.to_string().as_str(), &table.columns), ("public.outbox", &Columns::waljet()));
+        assert_eq!((table.to_string().as_str(), &*table.columns), ("public.outbox", &Columns::waljet()));
         let columns = &config.relay.source.tables[0];
         assert_eq!((columns.columns.len(), columns.assumed.len()), (5, 3));
         assert_eq!(config.relay.nats, NatsOptions::default());
@@ -317,7 +317,7 @@ mod tests {
         let config = parsed(text);
         assert_eq!(config.relay.source.connect.describe(), "a@b:5432/c");
         assert_eq!(config.relay.source.connect.password_file.as_deref(), Some(Path::new("/run/pw")));
-        assert_eq!(config.relay.outbox.tables[0].columns, Columns::debezium());
+        assert_eq!(*config.relay.outbox.tables[0].columns, Columns::debezium());
         assert_eq!(config.relay.nats.servers, ["nats://a:1", "nats://b:2"]);
         assert_eq!(config.relay.nats.auth, Auth::Token(Secret::in_file("/run/token")));
         assert!(config.relay.nats.tls.first && !config.relay.nats.tls.required);
@@ -339,8 +339,8 @@ mod tests {
         assert_eq!(further, ["Zone colour size trace", "Zone region size trace"]);
         assert_eq!(config.relay.outbox.message_members, ["Zone", "size", "trace"]);
         let wanted = &config.relay.source.tables[1];
-        assert_eq!(wanted.columns, ["id", "stream_id", "type", "data", "region"]);
-        assert_eq!(wanted.assumed, ["tenant_id"]);
+        assert_eq!(*wanted.columns, ["id", "stream_id", "type", "data", "region"]);
+        assert_eq!(*wanted.assumed, ["tenant_id"]);
         assert_eq!(config.relay.headers.columns[1], ("size".to_owned(), "X-Size".to_owned()));
         assert_eq!(
             config.relay.headers.cloud_events.as_ref().map(|options| options.mode),

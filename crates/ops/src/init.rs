@@ -387,7 +387,7 @@ impl InitRequest {
         let is_standard = |column: &str| standard_columns.required().any(|name| name == column);
         let table = |(table, name): (&OutboxTable, &TableName)| {
             // Ignore the columns that only templates use: they may be optional columns of waljet's own table.
-            let fields = Columns { in_templates: Vec::new(), ..table.columns.clone() };
+            let fields = Columns { in_templates: Vec::new(), ..Columns::clone(&table.columns) };
             // `init` can create only a table that has waljet's own columns.
             let can_create =
                 !relay.outbox.is_matched(table) && !fields.has_whole_type() && fields.required().all(is_standard);

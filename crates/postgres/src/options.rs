@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -111,7 +112,7 @@ pub struct TablePattern {
     /// The pattern, in the place of a table's name.
     pub table: SourceTable,
     /// The column mapping.
-    pub columns: Columns,
+    pub columns: Arc<Columns>,
     /// The optional columns that come only from the preset.
     pub assumed: Vec<String>,
 }
@@ -193,7 +194,7 @@ pub struct PolledTable {
     /// The column with the order of the inserts.
     pub sequence: String,
     /// The columns that messages are made of.
-    pub columns: Columns,
+    pub columns: Arc<Columns>,
 }
 
 impl PolledTable {
@@ -204,7 +205,7 @@ impl PolledTable {
             name: TableName::new(&table.schema, &table.name),
             xid: table.columns.xid.clone().unwrap_or_default(),
             sequence: table.columns.sequence.clone().unwrap_or_default(),
-            columns: table.columns.clone(),
+            columns: Arc::clone(&table.columns),
         }
     }
 
@@ -223,17 +224,17 @@ pub(crate) fn is_mapped(names: &Columns, column: &str) -> bool {
         .any(|name| name == column)
 }
 
-/// An outbox table.
+/// An outbox table. The tables of a pattern share their lists of columns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceTable {
     /// The table's name.
     pub name: TableName,
     /// Columns that must exist. The event id is the first one.
-    pub columns: Vec<String>,
+    pub columns: Arc<[String]>,
     /// Columns that tables with this layout usually have. They are used if they exist.
-    pub assumed: Vec<String>,
+    pub assumed: Arc<[String]>,
     /// Other columns that are read if they exist.
-    pub further: Vec<String>,
+    pub further: Arc<[String]>,
     /// Whether the ids of the rows are the event ids, without a prefix for the table.
     pub plain_ids: bool,
 }
@@ -246,7 +247,7 @@ impl SourceTable {
 
     /// Returns all columns that are read if they exist.
     pub(crate) fn mapped(&self) -> impl Iterator<Item = &String> {
-        self.columns.iter().chain(&self.assumed).chain(&self.further)
+        self.columns.iter().chain(&*self.assumed).chain(&*self.further)
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, Uri};
@@ -124,8 +125,10 @@ impl RelayOptions {
             }
             let names = self.source.tables.iter().map(|table| &table.name).collect();
             let all = ColumnTypes::read(&self.source.connect, names).await?;
+            let mut previous: Option<Arc<Columns>> = None;
             for (table, (found, assumed_names)) in options.outbox.tables.iter_mut().zip(all.iter().zip(&self.assumed)) {
-                let Columns { sequence, xid, created_at, created_at_zone, time_zone, .. } = &mut table.columns;
+                let Columns { sequence, xid, created_at, created_at_zone, time_zone, .. } =
+                    Arc::make_mut(&mut table.columns);
                 let is_assumed =
                     |column: &Option<String>| column.as_ref().is_some_and(|name| assumed_names.contains(name));
                 *created_at_zone = found.zone(&self.source.connect, created_at.as_deref(), time_zone.as_ref()).await?;
@@ -134,6 +137,9 @@ impl RelayOptions {
                         *column = None;
                     }
                 }
+                // The tables of a pattern usually get the same result, and keep sharing it.
+                let shared = previous.take().filter(|previous| *previous == table.columns);
+                table.columns = Arc::clone(previous.insert(shared.unwrap_or_else(|| Arc::clone(&table.columns))));
             }
             Ok(options)
         })
@@ -160,7 +166,7 @@ impl RelayOptions {
         }
         (self.timer_mode != TimerMode::Off).then(|| TimerOptions {
             connect: self.source.connect.clone(),
-            outbox: outbox.map(|(table, name)| (name.clone(), table.columns.clone())),
+            outbox: outbox.map(|(table, name)| (name.clone(), Columns::clone(&table.columns))),
             yields: self.timer_mode == TimerMode::Auto && default.is_none(),
         })
     }

@@ -4,6 +4,7 @@
 //! rather than conclude that there are no events.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use waljet_fault::Fault;
 use waljet_pipeline::{OutboxTable, TableIdentity};
@@ -43,7 +44,11 @@ pub fn without_matches(config: &RelayOptions) -> RelayOptions {
     let tables = std::mem::take(&mut outbox.tables).into_iter().zip(std::mem::take(&mut source.tables));
     for ((options, table), own_assumed) in tables.zip(std::mem::take(assumed)) {
         if table.name.is_pattern() && !matched.contains_key(&table.name) {
-            source.patterns.all.push(TablePattern { table, columns: options.columns.clone(), assumed: own_assumed });
+            source.patterns.all.push(TablePattern {
+                table,
+                columns: Arc::clone(&options.columns),
+                assumed: own_assumed,
+            });
             outbox.patterns.push(options);
         } else if !matched.contains_key(&table.name) {
             outbox.tables.push(options);

@@ -242,7 +242,8 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
             .hint(hint!("use {}; replay.window sets how long WAL is kept", command("replay --from wal"))));
     }
     let read = |(table, name): (&OutboxTable, &TableName)| {
-        let Columns { id, aggregate_type, aggregate_id, event_type, sequence, created_at, .. } = table.columns.clone();
+        let Columns { id, aggregate_type, aggregate_id, event_type, sequence, created_at, .. } =
+            Columns::clone(&table.columns);
         // Order by the sequence column, or else by the time column. For a single event, the id will do.
         let Some(order) = sequence.or_else(|| created_at.clone()).or_else(|| one.then(|| id.clone())) else {
             let what = format!(

@@ -25,7 +25,7 @@ pub fn has_own_outbox(relay: &RelayOptions) -> bool {
     !relay.outbox.has_patterns()
         && relay
             .tables()
-            .all(|(table, name)| *name == TimerOptions::default_outbox() && table.columns == Columns::waljet())
+            .all(|(table, name)| *name == TimerOptions::default_outbox() && *table.columns == Columns::waljet())
 }
 
 /// Removes the slot and the publication left over after a database reset. Does so only with the built-in NATS server:

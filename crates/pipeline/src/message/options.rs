@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use crate::message::column_template::{ColumnTemplate, HeaderTemplate};
 use crate::message::event_id::EventIds;
@@ -62,8 +63,9 @@ impl OutboxOptions {
     /// Returns the options with which a row gives a message even if it is due later.
     #[must_use]
     pub fn without_due_times(mut self) -> Self {
-        for table in self.tables.iter_mut().chain(&mut self.patterns) {
-            table.columns.not_before = None;
+        for table in self.tables.iter_mut().chain(&mut self.patterns).filter(|table| table.columns.not_before.is_some())
+        {
+            Arc::make_mut(&mut table.columns).not_before = None;
         }
         self
     }
@@ -85,8 +87,9 @@ impl OutboxOptions {
         };
         let (columns, json_columns) = (route.columns_of(""), route.json_columns_of(""));
         for table in self.tables.iter_mut().chain(&mut self.patterns) {
-            add(&mut table.columns.further, &columns);
-            add(&mut table.columns.optional_in_templates, &json_columns);
+            let names = Arc::make_mut(&mut table.columns);
+            add(&mut names.further, &columns);
+            add(&mut names.optional_in_templates, &json_columns);
         }
         add(&mut self.message_members, &columns);
         self
@@ -117,8 +120,8 @@ pub struct OutboxTable {
     pub schema: String,
     /// The table's name.
     pub name: String,
-    /// The table's column mapping.
-    pub columns: Columns,
+    /// The table's column mapping. A thousand tables of a pattern share it, in every copy of the options.
+    pub columns: Arc<Columns>,
     /// Whether the payload must be JSON.
     pub json_only: bool,
     /// The prefix of its event ids. With `None`, only numeric ids get a prefix, and only if the table is not the first.

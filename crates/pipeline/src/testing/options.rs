@@ -18,7 +18,7 @@ pub fn options() -> PipelineOptions {
     let table = OutboxTable {
         schema: "public".into(),
         name: "outbox".into(),
-        columns,
+        columns: columns.into(),
         json_only: false,
         id_prefix: None,
         body: None,

@@ -12,7 +12,7 @@ const OTHER: Oid = Oid(2);
 
 fn assembler() -> Assembler {
     let mut options = options();
-    options.outbox.tables[0].columns = Columns { headers: None, ..Columns::waljet() };
+    options.outbox.tables[0].columns = Columns { headers: None, ..Columns::waljet() }.into();
     let mut assembler = Assembler::new(&options.outbox, options.route, options.headers);
     assembler.begin_connection(History { system_id: 7, timeline: 1 });
     assembler
@@ -187,7 +187,7 @@ fn a_new_row_with_the_id_of_a_deleted_one_is_an_event() {
         let mut other = options.outbox.tables[0].clone();
         other.name = "other".into();
         options.outbox.tables.push(other);
-        options.outbox.tables[0].columns = Columns { headers: None, ..Columns::waljet() };
+        options.outbox.tables[0].columns = Columns { headers: None, ..Columns::waljet() }.into();
         let key =
             [ColumnValue::Text(b"a"), ColumnValue::Text(old_type.as_bytes()), ColumnValue::Null].into_iter().collect();
         let changes = [

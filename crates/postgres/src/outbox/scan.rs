@@ -6,6 +6,7 @@
 //! may come twice, or not at all. A rewrite of the table moves all rows to other pages, so the scan then starts again.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -97,7 +98,7 @@ pub struct OutboxScan {
 #[derive(Debug)]
 struct RemainingTable {
     table: TableName,
-    names: Columns,
+    names: Arc<Columns>,
     columns: Vec<ColumnLayout>,
     /// The publication's row filter.
     filter: Option<String>,
@@ -152,7 +153,7 @@ impl OutboxScan {
                 let filter = state.filters.clone().filter(|_| source.polled.is_none());
                 remaining.push_back(RemainingTable {
                     table: table.name.clone(),
-                    names: own.columns.clone(),
+                    names: Arc::clone(&own.columns),
                     columns,
                     filter,
                 });

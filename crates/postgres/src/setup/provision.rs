@@ -5,6 +5,7 @@
 //! triggers, an index and its first checkpoint (its stored position) instead of publication and slot.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
@@ -135,9 +136,9 @@ impl ProvisionOptions {
     pub(crate) fn source(&self) -> SourceOptions {
         let table = |table: &ProvisionTable| SourceTable {
             name: table.name.clone(),
-            columns: Vec::new(),
-            assumed: Vec::new(),
-            further: Vec::new(),
+            columns: Arc::default(),
+            assumed: Arc::default(),
+            further: Arc::default(),
             plain_ids: true,
         };
         let tables = self.tables.iter().map(table).collect();

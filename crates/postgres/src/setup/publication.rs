@@ -510,9 +510,9 @@ mod tests {
     fn a_column_list_that_leaves_a_mapped_column_out_is_named() {
         let table = SourceTable {
             name: TableName::new("public", "outbox"),
-            columns: vec!["id".into(), "payload".into()],
-            assumed: vec!["headers".into(), "tenant_id".into()],
-            further: Vec::new(),
+            columns: ["id".into(), "payload".into()].into(),
+            assumed: ["headers".into(), "tenant_id".into()].into(),
+            further: [].into(),
             plain_ids: true,
         };
         let omitted = vec!["payload".into(), "headers".into(), "seq".into()];

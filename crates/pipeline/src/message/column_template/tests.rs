@@ -42,7 +42,7 @@ impl TestRelay {
         let table = OutboxTable {
             schema: "public".into(),
             name: "outbox".into(),
-            columns: Columns { aggregate_type, aggregate_id, event_type, in_templates, ..Columns::waljet() },
+            columns: Columns { aggregate_type, aggregate_id, event_type, in_templates, ..Columns::waljet() }.into(),
             json_only: false,
             id_prefix: Some("shop-".into()),
             body: Some(body),
@@ -128,7 +128,7 @@ fn a_single_placeholder_keeps_the_type_of_its_column() {
 #[test]
 fn a_timestamp_is_converted_from_the_configured_zone() {
     let mut relay = TestRelay::new(r#"["{column.value}","{column.value:text}"]"#, Vec::new());
-    relay.0.origins[0].columns.time_zone = crate::TimeZone::named("America/Chicago");
+    std::sync::Arc::make_mut(&mut relay.0.origins[0].columns).time_zone = crate::TimeZone::named("America/Chicago");
     for (type_oid, value, expected) in [
         (TIMESTAMP, "2026-11-18 11:06:40", "2026-11-18T17:06:40Z"),
         (TIMESTAMPTZ, "2026-11-18 11:06:40.12+00", "2026-11-18T11:06:40.12Z"),
@@ -193,7 +193,7 @@ fn tenants(schemas: &[&str], subject: &str) -> TestRelay {
     let table = |schema: &&str| OutboxTable {
         schema: (*schema).into(),
         name: "outbox".into(),
-        columns: columns.clone(),
+        columns: columns.clone().into(),
         json_only: false,
         id_prefix: None,
         body: None,
@@ -247,7 +247,7 @@ fn a_member_is_one_token_of_the_subject_and_follows_an_edit_of_the_payload() {
 fn only_the_strings_with_the_commit_time_are_blanked() {
     let body = ColumnTemplate::json(r#"{"a": [1, {"at": "at {commit_time}"}], "b": "{{commit_time}}"}"#).ok();
     let (schema, name, columns) = ("a".into(), "b".into(), Columns::waljet());
-    let tables = vec![OutboxTable { schema, name, columns, json_only: false, id_prefix: None, body }];
+    let tables = vec![OutboxTable { schema, name, columns: columns.into(), json_only: false, id_prefix: None, body }];
     let templates = [
         HeaderTemplate::text("A: {commit_time}"),
         HeaderTemplate::json(r#"B: ["{commit_time}", "x"]"#),
@@ -308,7 +308,8 @@ fn rows_without_a_column_of_the_template_stop_the_relay_unless_it_is_known_to_be
     let mut relay = TestRelay::new(r#"["{column.region}"]"#, Vec::new());
     let error = relay.render(&[("payload", TEXT, None)]).unwrap_err();
     assert!(matches!(&error, EventError::NoColumn { column, .. } if column == "region"), "{error}");
-    relay.0.origins[0].columns.earlier = vec![("region".into(), "area".into()), ("region".into(), String::new())];
+    std::sync::Arc::make_mut(&mut relay.0.origins[0].columns).earlier =
+        vec![("region".into(), "area".into()), ("region".into(), String::new())];
     assert_eq!(relay.render(&[("payload", TEXT, None)]).unwrap().0, "[null]");
     assert_eq!(relay.render(&[("payload", TEXT, None), ("area", TEXT, Some(b"eu"))]).unwrap().0, r#"["eu"]"#);
 }

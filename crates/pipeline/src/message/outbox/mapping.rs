@@ -52,7 +52,7 @@ enum FieldSource {
 /// The columns of one table that the fields of an event come from.
 #[derive(Clone, Debug)]
 pub(crate) struct Mapping {
-    names: Columns,
+    names: Arc<Columns>,
     id: FieldSource,
     aggregate_type: FieldSource,
     aggregate_id: FieldSource,
@@ -214,7 +214,7 @@ impl Mapping {
             xid: names.xid.as_deref().and_then(|name| finder.index(name)),
             created_at: names.created_at.as_deref().and_then(|name| finder.index(name)),
             not_before: names.not_before.as_deref().and_then(|name| finder.index(name)),
-            names: names.clone(),
+            names: Arc::clone(names),
         })
     }
 

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use waljet_event::matches_pattern;
@@ -26,7 +27,7 @@ pub(crate) struct EventOrigin {
     pub(crate) shown: String,
     /// The context of its events if there are several origins, or if a template names the table: see [`RawEvent::context`].
     pub(crate) context: Option<Bytes>,
-    pub(crate) columns: Columns,
+    pub(crate) columns: Arc<Columns>,
     /// Whether it has a tenant column. A preset may name one that the table lacks, so this is corrected once the
     /// table's layout is known.
     pub(crate) has_tenant: bool,
@@ -106,7 +107,7 @@ impl EventOrigin {
             is_only: true,
             shown: format!("table {table}"),
             context: None,
-            columns: table.columns.clone(),
+            columns: Arc::clone(&table.columns),
             has_tenant: table.columns.tenant_id.is_some(),
             json_only: table.json_only,
             body: table.body.clone(),
@@ -120,7 +121,7 @@ impl EventOrigin {
             is_only: true,
             shown: format!("a message of prefix {prefix:?}"),
             context: None,
-            columns: Columns { further: options.message_members.clone(), ..Columns::waljet() },
+            columns: Arc::new(Columns { further: options.message_members.clone(), ..Columns::waljet() }),
             has_tenant: true,
             json_only: false,
             body: None,
@@ -248,7 +249,7 @@ mod tests {
         let table = |name: &str| OutboxTable {
             schema: "a".into(),
             name: name.into(),
-            columns: Columns::waljet(),
+            columns: Columns::waljet().into(),
             json_only: false,
             id_prefix: None,
             body: None,

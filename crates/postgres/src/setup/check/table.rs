@@ -69,7 +69,7 @@ pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) 
 /// Warns of column names in routing rules and headers that no outbox table has, and so are probably misspelled.
 async fn unknown_columns(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let mut unknown: BTreeSet<&str> =
-        options.tables.iter().flat_map(|table| &table.further).map(String::as_str).collect();
+        options.tables.iter().flat_map(|table| &*table.further).map(String::as_str).collect();
     if unknown.is_empty() {
         return Ok(Vec::new());
     }

@@ -35,7 +35,7 @@ pub fn unpublished_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Opti
                 table.name.oid()
             );
             let rows = control.rows(&format!("read the columns of {}", table.name), &sql).await?;
-            let is_needed = |column: &str| table.columns.iter().chain(&table.assumed).any(|name| name == column);
+            let is_needed = |column: &str| table.columns.iter().chain(&*table.assumed).any(|name| name == column);
             let Some(row) = rows.iter().find(|row| is_needed(text(row, "attname"))) else { continue };
             let hint = if control.version >= GENERATED_SENT && flag(row, "is_stored") {
                 let tables: Vec<_> = options.tables.iter().map(|table| &table.name).collect();

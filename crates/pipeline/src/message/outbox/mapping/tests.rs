@@ -12,7 +12,7 @@ fn origin(columns: Columns) -> EventOrigin {
     let table = OutboxTable {
         schema: "public".into(),
         name: "outbox".into(),
-        columns,
+        columns: columns.into(),
         json_only: false,
         id_prefix: None,
         body: None,
@@ -46,7 +46,7 @@ fn row(values: &[Option<&'static str>]) -> Tuple {
 impl Mapping {
     /// Returns the event of a row that can be read.
     fn event(&self, row: &Tuple) -> Result<RawEvent, EventError> {
-        match self.pack(&origin(self.names.clone()), row) {
+        match self.pack(&origin(Columns::clone(&self.names)), row) {
             (row, None) => row.columns().read(&self.names).map(drop).map(|()| row.into()),
             (_, Some(error)) => Err(error),
         }
