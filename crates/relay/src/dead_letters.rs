@@ -77,18 +77,24 @@ impl RelayDeadLetters {
         })
     }
 
-    /// Records what was decided about a dead letter. `false` if it is in another state by now.
+    /// Records what was decided about dead letters. Returns the numbers of those whose state still allowed it.
     pub fn decide<'a>(
         &'a self,
-        number: u64,
+        numbers: &'a [u64],
         decision: Decision,
         entry: &'a HistoryEntry,
-    ) -> Call<'a, Result<bool, Fault>> {
+    ) -> Call<'a, Result<Vec<u64>, Fault>> {
         Box::pin(async move {
             match self {
-                Self::Postgres(table) => table.decide(number, decision, entry).await,
-                Self::Nats(bucket) => bucket.store().decide(number, decision, entry).await,
-                Self::None(_) => Ok(false),
+                Self::Postgres(table) => table.decide(numbers, decision, entry).await,
+                Self::Nats(bucket) => {
+                    let mut changed = Vec::new();
+                    for &number in numbers {
+                        changed.extend(bucket.store().decide(number, decision, entry).await?.then_some(number));
+                    }
+                    Ok(changed)
+                }
+                Self::None(_) => Ok(Vec::new()),
             }
         })
     }

@@ -3,7 +3,7 @@
 //! The queue's owner (the relay, a consumer, or the deliverer for a webhook target) carries the decision out. Besides
 //! dead letters, a queue has events that are being retried, and `Parked` ones that wait behind an earlier event.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -83,19 +83,12 @@ impl DeadLetters<'_> {
             let found = self.select(&selection, decision).await?;
             let kept = self.describe_kept(&selection).await?;
             let (entry, mut decisions) = (history_entry(caller, decision.name()), Decisions::new());
-            for (number, record) in &found {
-                let Some(record) = record else {
-                    decisions.add(*number, (false, "does not exist".into()));
-                    continue;
-                };
-                let (done, what) = match self.store.decide(record, decision, &entry).await {
-                    Ok(result) => result,
+            for page in found.chunks(self.store.max_decisions()) {
+                let numbers: Vec<u64> = page.iter().filter_map(|(_, record)| Some(record.as_ref()?.number)).collect();
+                match self.store.decide(&numbers, decision, &entry).await {
+                    Ok(changed) => page.iter().for_each(|one| self.note(&mut decisions, one, decision, &changed)),
                     Err(fault) => return Ok(OperationOutcome::of(decisions).missing(vec![fault])),
-                };
-                if done || record.letter.state == DeadLetterState::Retry {
-                    decisions.pending.push(*number);
                 }
-                decisions.add(*number, (done, what));
             }
             let why_none = if found.is_empty() { Some(self.why_none(&selection).await?) } else { None };
             // If a filter by id, aggregate or type has found nothing in any state, add a hint about such filters.
@@ -103,6 +96,27 @@ impl DeadLetters<'_> {
             let how_to_ask = (is_by_name && why_none == Some(self.store.none().into())).then_some(HOW_TO_ASK);
             Ok(OperationOutcome::of(decisions).remarks(why_none).remarks(kept).remarks(how_to_ask))
         })
+    }
+
+    /// Adds the result for a selected dead letter. `changed` has those for which the decision was recorded.
+    fn note(
+        &self,
+        decisions: &mut Decisions,
+        (number, record): &SelectedLetter,
+        decision: Decision,
+        changed: &HashSet<u64>,
+    ) {
+        let Some(record) = record else { return decisions.add(*number, (false, "does not exist".into())) };
+        let done = changed.contains(number);
+        if done || record.letter.state == DeadLetterState::Retry {
+            decisions.pending.push(*number);
+        }
+        let what = match decision {
+            _ if !done => self.store.why_not(record),
+            Decision::Retry => "will be retried".into(),
+            Decision::Discard => "is discarded".into(),
+        };
+        decisions.add(*number, (done, what));
     }
 
     /// Says how many events a filter has left out only because they are still being retried.

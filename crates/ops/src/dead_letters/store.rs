@@ -1,7 +1,7 @@
 //! One interface to the dead letters (events that are no longer retried) of the relay, of a consumer and of a webhook
 //! target, so that the `waljet dead-letters` commands work the same for all three.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -82,25 +82,27 @@ impl DeadLetterBackend {
         }
     }
 
-    /// Records a decision. Returns whether that was possible, and a description of the result.
+    /// Returns how many dead letters one call of [`decide`](Self::decide) may get, so that it changes all or none.
+    pub(super) fn max_decisions(&self) -> usize {
+        if matches!(self, Self::Relay(RelayDeadLetters::Postgres(_))) { 1000 } else { 1 }
+    }
+
+    /// Records a decision. Returns the numbers of the dead letters whose state allowed it.
     pub(super) async fn decide(
         &self,
-        record: &DeadLetterRecord,
+        numbers: &[u64],
         decision: Decision,
         entry: &HistoryEntry,
-    ) -> Result<(bool, Hint), Fault> {
-        let done = match self {
-            Self::Relay(_) if decision.from(record.letter.state).is_none() => false,
-            Self::Relay(store) => store.decide(record.number, decision, entry).await?,
-            Self::Consumer(tables, consumer) => tables.decide(consumer, record.number, decision, entry).await?,
-            Self::Target(targets, _) => targets.decide(record.number, decision, entry).await?,
+    ) -> Result<HashSet<u64>, Fault> {
+        let (number, done) = match (self, numbers.first()) {
+            (_, None) => return Ok(HashSet::new()),
+            (Self::Relay(store), _) => return Ok(store.decide(numbers, decision, entry).await?.into_iter().collect()),
+            (Self::Consumer(tables, consumer), Some(&one)) => {
+                (one, tables.decide(consumer, one, decision, entry).await?)
+            }
+            (Self::Target(targets, _), Some(&one)) => (one, targets.decide(one, decision, entry).await?),
         };
-        let what = match decision {
-            _ if !done => return Ok((false, self.why_not(record))),
-            Decision::Retry => "will be retried",
-            Decision::Discard => "is discarded",
-        };
-        Ok((true, what.into()))
+        Ok(done.then_some(number).into_iter().collect())
     }
 
     /// Edits a dead letter. `false` if it is in another state by now.

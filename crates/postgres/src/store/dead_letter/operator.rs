@@ -51,9 +51,10 @@ impl DeadLetterTable {
         self.request("read the payload", read).await
     }
 
-    /// Stores an operator's decision about a dead letter, which the relay then carries out. Returns `false` if its
-    /// state has changed.
-    pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
+    /// Stores an operator's decision about dead letters, which the relay then carries out. Returns the numbers of those
+    /// whose state still allowed it.
+    pub async fn decide(&self, numbers: &[u64], decision: Decision, entry: &HistoryEntry) -> Result<Vec<u64>, Fault> {
+        let numbers: Vec<i64> = numbers.iter().copied().map(row::signed).collect();
         let from: Vec<&str> = DeadLetterState::ALL
             .into_iter()
             .filter(|state| decision.from(*state).is_some())
@@ -61,15 +62,15 @@ impl DeadLetterTable {
             .collect();
         let to = if decision == Decision::Retry { DeadLetterState::Retry } else { DeadLetterState::Discarded };
         let sql = "UPDATE waljet.dead_letter SET state = $2, last_at = now(), history = history || $3::text::jsonb \
-                   WHERE number = $1 AND state = ANY ($4)";
+                   WHERE number = ANY ($1) AND state = ANY ($4) RETURNING number";
         let update = async |session: &mut ControlConnection| {
             let transaction = session.transaction().await?;
-            let changed =
-                transaction.execute(sql, &[&row::signed(number), &to.name(), &entry.to_json(), &from]).await?;
+            let rows = transaction.query(sql, &[&numbers, &to.name(), &entry.to_json(), &from]).await?;
+            let changed = rows.into_iter().map(|found| row::unsigned(found.get(0))).collect();
             transaction.commit().await?;
-            Ok(changed > 0)
+            Ok(changed)
         };
-        self.request("change the dead letter", update).await
+        self.request("change the dead letters", update).await
     }
 
     /// Edits a dead letter, and stores the old values in its history. Returns `false` if its state has changed.
