@@ -60,6 +60,11 @@ pub trait Sink: Send {
     /// Makes all later generations send their messages without a header of the sink's own, even if that is slower.
     fn omit_fencing_header(&mut self) {}
 
+    /// Returns `true` only if [`send`](Self::send) is certain to fail for this message, without sending any part of it.
+    fn will_reject(&self, _message: &OutboundMessage) -> bool {
+        false
+    }
+
     /// Passes one message to the connection, without waiting for NATS. `token` counts from 0 in each generation.
     /// In [`PublisherMode::Atomic`], messages that belong together by their `placement` are stored together. The sink
     /// may hold them until it has the last one.

@@ -25,6 +25,7 @@ use crate::options::Matching;
 use crate::publish::atomic::AtomicUnits;
 use crate::publish::barrier::StreamCheckBarrier;
 use crate::publish::diagnosis::MissingAck;
+use crate::publish::encode;
 use crate::publish::fast::FastBatches;
 use crate::publish::generation::{BATCH_END_SUFFIX, GenerationEnd, ResponseOutcome};
 use crate::publish::sink_state::{JetStreamSink, no_generation};
@@ -68,6 +69,11 @@ impl Sink for JetStreamSink {
     fn omit_fencing_header(&mut self) {
         self.publisher.shared = true;
         self.modes.shared_fallback = Some(PublisherMode::Serial);
+    }
+
+    fn will_reject(&self, message: &OutboundMessage) -> bool {
+        // What a mode adds to a message only makes it larger.
+        self.generation.as_ref().is_some_and(|generation| encode::validate(message, 0, 0, generation.limits).is_err())
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {

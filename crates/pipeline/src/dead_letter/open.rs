@@ -101,6 +101,8 @@ struct KeyQueue {
     outside: usize,
     /// How many are being stored.
     being_stored: usize,
+    /// Whether one in state `Dead` has been among them since that count was last zero.
+    is_storing_dead: bool,
     /// The number of the window entry of the key's last admitted dead letter. Events of the key that are queued before
     /// that entry are newer than the dead letter, and must be parked.
     last_entry: u64,
@@ -159,16 +161,17 @@ impl OpenLetters {
         let dead = |number| {
             self.dead_letters.get(number).is_some_and(|dead_letter| dead_letter.state == DeadLetterState::Dead)
         };
-        self.queues.get(&key).is_none_or(|queue| !queue.numbers.iter().any(dead))
+        self.queues.get(&key).is_none_or(|queue| !queue.is_storing_dead && !queue.numbers.iter().any(dead))
     }
 
     /// Notes that a dead letter is being written to the store. From now on, it blocks its key.
-    pub(crate) fn being_stored(&mut self, key: Option<OrderingKey>, reason: &str) {
+    pub(crate) fn being_stored(&mut self, key: Option<OrderingKey>, state: DeadLetterState, reason: &str) {
         self.being_stored += 1;
         if let Some(key) = key {
             self.reached(key);
             let queue = self.queues.entry(key).or_default();
             queue.being_stored += 1;
+            queue.is_storing_dead |= state == DeadLetterState::Dead;
             reason.clone_into(&mut queue.reason);
         }
     }
@@ -178,6 +181,7 @@ impl OpenLetters {
         self.being_stored = self.being_stored.saturating_sub(1);
         if let Some(queue) = key.and_then(|key| self.queues.get_mut(&key)) {
             queue.being_stored = queue.being_stored.saturating_sub(1);
+            queue.is_storing_dead &= queue.being_stored > 0;
         }
         if matches!(dead_letter.state, DeadLetterState::Stored | DeadLetterState::Discarded) {
             self.remove_if_empty(key);
@@ -459,7 +463,7 @@ mod tests {
         let mut open = OpenLetters::new(order);
         let states = [DeadLetterState::Dead, DeadLetterState::Parked, DeadLetterState::Dead, DeadLetterState::Parked];
         open.load((1..).zip(states).map(|(number, state)| dead_letter(number, "a", state)).collect());
-        open.being_stored(Some(key("b")), "too-large");
+        open.being_stored(Some(key("b")), DeadLetterState::Dead, "too-large");
         open.was_stored(Some(key("b")), dead_letter(5, "b", DeadLetterState::Dead));
         open
     }
@@ -495,10 +499,13 @@ mod tests {
     #[test]
     fn a_key_is_blocked_while_its_dead_letter_is_being_stored_or_returned() {
         let mut open = OpenLetters::new(DeadLetterOrder::Park);
-        open.being_stored(Some(key("a")), "too-large");
+        open.being_stored(Some(key("a")), DeadLetterState::Dead, "too-large");
+        // Otherwise each retry of the events that are parked now would begin with a search of the stream.
+        assert!(!open.is_free(key("a")));
         assert_eq!(open.park_reason(key("a"), 100), Some("too-large"));
         open.was_stored(Some(key("a")), dead_letter(1, "a", DeadLetterState::Dead));
         open.decide(dead_letter(1, "a", DeadLetterState::Retry));
+        assert!(open.is_free(key("a")));
         assert_eq!(open.release(100, 1000), [1]);
         assert!(open.park_reason(key("a"), 100).is_some());
         open.enter(1, 7);

@@ -349,7 +349,12 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
                 state.put_back(number);
                 break;
             }
-            if state.lacks_credit() || state.needs_plan(number) {
+            // A rejection voids the plan, so a run of invalid events would write a new one for each.
+            let will_reject = || {
+                let message = state.window.get(number).and_then(|entry| entry.message.as_ref());
+                message.is_some_and(|message| self.sink.will_reject(message))
+            };
+            if state.lacks_credit() || state.needs_plan(number) && !will_reject() {
                 state.put_back(number);
                 if state.is_idle() {
                     return Ok(if state.lacks_credit() {

@@ -315,7 +315,7 @@ impl SinkState {
             );
         }
         self.free_key(number);
-        self.dead_letters.open.being_stored(dead_letter.event.key(), &dead_letter.reason);
+        self.dead_letters.open.being_stored(dead_letter.event.key(), dead_letter.state, &dead_letter.reason);
         self.dead_letters.in_transit.to_store.push((number, dead_letter));
         true
     }

@@ -271,6 +271,10 @@ impl Sink for SimulatedSink {
         self.keeps_total_order = true;
     }
 
+    fn will_reject(&self, message: &OutboundMessage) -> bool {
+        self.broker.lock().too_large.contains(&*message.id)
+    }
+
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
         let Some(generation) = self.generation else { return Err(fault("no-generation")) };
         let broker = self.broker.clone();
