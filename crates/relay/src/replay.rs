@@ -49,6 +49,7 @@ use crate::assemble::{RunMode, StatusViews, assemble_finite};
 use crate::checkpoint::RelayCheckpointStore;
 use crate::drive::{OnConfigurationError, RunOutcome, drive};
 use crate::error::REPLAY;
+use crate::journal::{Restore, how_to_restore};
 use crate::process_state::ProcessState;
 use crate::source::FiniteSource;
 use crate::{Call, RelayOptions};
@@ -193,17 +194,11 @@ pub fn prepare<'a>(
         {
             config.lane.mode = ModeChoice::Serial;
         }
+        if config.stream.stream == relay.stream.stream {
+            Box::pin(check_restored(relay, ids)).await?;
+        }
         let (mut published, mut duplicate_window) = (None, None);
         if ids == CopyIds::Original {
-            // If the stream has lost events, it must be repaired first. Otherwise NATS would drop the restored events
-            // as duplicates of these copies, and workers and webhooks, which ignore copies, would never get them.
-            // But no repair restores the events of a stream that removes consumed messages.
-            if config.stream.stream == relay.stream.stream
-                && let Some(loss) = crate::observe::stream_loss(relay).await
-                && !matches!(crate::journal::how_to_restore(relay).await?, crate::journal::Restore::Undecidable(_))
-            {
-                return Err(loss);
-            }
             published = Some(Box::pin(published::restrict(relay, &mut found, reporter)).await?);
             let client = waljet_jetstream::connect(&config.nats).await?;
             duplicate_window =
@@ -224,6 +219,20 @@ pub fn prepare<'a>(
         }
         Ok(PreparedReplay { config, run, continued, lock, published, duplicate_window, found, conflict })
     })
+}
+
+/// Fails if the relay's stream has lost events, and copies would get in the way of restoring them.
+async fn check_restored(relay: &RelayOptions, ids: CopyIds) -> Result<(), Fault> {
+    let Some(loss) = crate::observe::stream_loss(relay).await else { return Ok(()) };
+    let is_in_the_way = match how_to_restore(relay).await? {
+        // The copies would take the sequences of the lost events, and reach subscribers before their predecessors.
+        Restore::Refill => true,
+        // No repair restores the events of a stream that removes consumed messages.
+        Restore::Undecidable(_) => false,
+        // NATS would drop the restored events as duplicates of the copies, which workers and webhooks ignore.
+        _ => ids == CopyIds::Original,
+    };
+    if is_in_the_way { Err(loss) } else { Ok(()) }
 }
 
 /// Finds a position in the relay's stream.

@@ -376,7 +376,9 @@ impl VerifyReport {
             (
                 has_lost_events && is_own_stream,
                 hint!(
-                    "to publish a missing event: {}; --since omits rows from before the relay's first start",
+                    "to find the cause: {}; if that finds none, publish a missing event with {}; --since omits rows from \
+                     before the relay's first start",
+                    command("repair"),
                     command("replay --id ID")
                 ),
             ),

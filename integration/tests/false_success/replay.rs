@@ -219,7 +219,7 @@ async fn only_published_events_are_copied_under_their_ids_and_dropped_copies_are
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_has_lost_events_gets_no_copies_with_their_ids_before_its_repair() -> Result<()> {
+async fn a_stream_that_has_lost_events_gets_no_copies_before_its_repair() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     insert(&rig, 1..=3).await?;
@@ -227,8 +227,10 @@ async fn a_stream_that_has_lost_events_gets_no_copies_with_their_ids_before_its_
     stop_relay(&mut rig).await?;
     broker(&rig).await?.delete_stream(STREAM).await?;
     run(&rig, "init").await?;
-    let rejected = run(&rig, "replay --since 1h --from table --keep-ids --yes").await?;
-    ensure!(rejected.code != 0 && rejected.err.contains("waljet repair"), "{}", rejected.err);
+    for flag in [" --keep-ids", ""] {
+        let rejected = run(&rig, &format!("replay --since 1h --from table --yes{flag}")).await?;
+        ensure!(rejected.code != 0 && rejected.err.contains("waljet repair"), "{flag}: {}", rejected.err);
+    }
     ensure!(messages(&rig).await?.is_empty());
     Ok(())
 }
