@@ -319,9 +319,12 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
         );
         let FromServers { answer, mut no_relay_problem, faults } = servers;
 
-        let mut problems = Vec::from_iter(diagnose(&facts).into_gap().map(gap_problem));
+        let diagnosis = diagnose(&facts);
+        // A deleted stream is among the `faults`.
+        let has_lost_messages = diagnosis.has_lost_messages();
+        let mut problems = Vec::from_iter(diagnosis.into_gap().map(gap_problem));
         problems.extend(holes.as_ref().map(overview::of_holes));
-        let has_gap = !problems.is_empty();
+        let has_gap = has_lost_messages || !problems.is_empty();
         if no_relay_problem.is_none() && !has_gap && faults.is_empty() {
             no_relay_problem = Box::pin(stalled::problem(&config.relay, &facts)).await;
         }

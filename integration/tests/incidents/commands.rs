@@ -111,10 +111,8 @@ impl Answers {
         let names_it = |output: &CliOutput| {
             codes.iter().any(|code| [&output.out, &output.err].iter().any(|text| text.contains(&format!("[{code}]"))))
         };
-        // `status` cannot read a stream that is missing, and so fails.
-        let gap = if codes[0] == "stream-missing" { 1 } else { 4 };
         let is_found = self.plan.each("found", "code").iter().any(|code| codes.contains(code));
-        self.check.code == 3 && names_it(&self.check) && self.status.code == gap && names_it(&self.status) && is_found
+        self.check.code == 3 && names_it(&self.check) && self.status.code == 4 && names_it(&self.status) && is_found
     }
 }
 

@@ -286,7 +286,7 @@ impl Repair {
         match journal::without_rows(relay, intact_to).await? {
             Some(0) => {}
             Some(count) => self.losses.push_certain(hint!(
-                "{} without a row in the outbox; a reader that has not passed them stops",
+                "{} without a row in the outbox; if they are unread, workers and webhooks stop, and other subscribers miss them",
                 counted(count, "message")
             )),
             None => {
