@@ -1,9 +1,9 @@
 //! A type counts from its declaration, whatever happens to stream and database afterwards.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_integration::{LIMIT, broker, newest, sql_on, stored};
-use waljet_testbed::STREAM;
+use waljet_testbed::{STREAM, connect};
 
 use super::puppet::Puppet;
 use super::shop::Shop;
@@ -24,6 +24,11 @@ pub(super) async fn declare(shop: &Shop, name: &str, event_type: &str, start: &s
 
 pub(super) async fn worker(shop: &Shop, name: &str, event_type: &str) -> Result<Puppet> {
     Puppet::new(shop, name, json!({ "types": [format!("order.{event_type}")] })).await
+}
+
+async fn first_id(shop: &Shop) -> Result<String> {
+    let client = connect(&shop.rig.postgres.url()).await?;
+    Ok(client.query_one("SELECT id::text FROM outbox ORDER BY seq LIMIT 1", &[]).await?.try_get(0)?)
 }
 
 /// Returns whether a consumer stops at a gap when a dispatcher finds it.
@@ -88,7 +93,12 @@ async fn a_rewind_says_which_types_it_does_not_reach_and_reaches_them_with_a_fla
     let said = audit.asking(shop.run(&rewind)).await?;
     ensure!(said.contains("events of order.paid from before") && said.contains("--before-declaration"), "{said}");
     assert_eq!(audit.work().await?.numbers, [2]);
-    let said = audit.asking(shop.run(&[&rewind[..], &["--before-declaration"]].concat())).await?;
+    // No backfill reaches the first event, so a trace offers the rewind with that flag.
+    let traced = audit.asking(shop.run(&["trace", &first_id(&shop).await?])).await?;
+    let offered =
+        traced.lines().find_map(|line| line.split_once("waljet consumers rewind ")).context(traced.clone())?.1;
+    let offered = format!("consumers rewind --yes {offered}");
+    let said = audit.asking(shop.run(&offered.split(' ').collect::<Vec<_>>())).await?;
     ensure!(!said.contains("are not delivered"), "{said}");
     assert_eq!((audit.work().await?.numbers, audit.work().await?.numbers), (vec![1], vec![2]));
     Ok(())

@@ -10,10 +10,12 @@
 
 use waljet_config::Config;
 use waljet_dispatch::backfill::backfill_command;
-use waljet_dispatch::{EventDisposition, RelativePosition, Subscription};
+use waljet_dispatch::{CommitTime, EventDisposition, RelativePosition, Subscription};
 use waljet_event::filter::covers;
-use waljet_event::matches_pattern;
-use waljet_fault::{Fault, Hint, hint};
+use waljet_event::headers::commit_time;
+use waljet_event::{Timestamp, matches_pattern};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_word};
 use waljet_jetstream::DurableConsumer;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::EventProgress;
@@ -120,11 +122,21 @@ impl TracedConsumer {
             Reaction::PassesOver(PassedOver { part: SystemPart::Consumer, name: name.clone(), why, has_type })
         };
         let unknown = |what: String| EffectStep::new(name, StepState::Unknown, what);
-        let run = event.replay().unwrap_or_default();
+        let (run, committed) = (event.replay().unwrap_or_default(), CommitTime::of(event, position.stored_at).at);
         self.wants(match subscription.disposition_of(event, *position, location) {
             EventDisposition::OtherSubject => return passes_over(only("reads", &subscription.subjects).into(), false),
             EventDisposition::OtherType => {
                 return passes_over(only("takes", &subscription.patterns().cloned().collect::<Vec<_>>()).into(), false);
+            }
+            EventDisposition::TooOld(_) if subscription.earliest(Some(committed)) > Some(committed) => {
+                let since = commit_time(Timestamp(committed)).unwrap_or_default();
+                let rewind = format!("consumers rewind --since {since} --before-declaration -- {}", shell_word(name));
+                let why = hint!(
+                    "it began after the event, with start \"new\"; to process all events since then, also those that it \
+                     has processed: {}",
+                    command(rewind)
+                );
+                return passes_over(why, true);
             }
             EventDisposition::TooOld(own) => {
                 let (pattern, backfill) = (&own.range.pattern, backfill_command(name, &own.range.pattern, ""));
