@@ -171,12 +171,17 @@ async fn count_unread(relay: &RelayOptions, up_to: Option<Lsn>) -> Result<u64, F
 }
 
 /// Reads the slot, and fails if it belongs to another database.
-pub(crate) async fn own(SourceOptions { connect, slot: name, .. }: &SourceOptions) -> Result<Option<SlotState>, Fault> {
+pub(crate) async fn own(source: &SourceOptions) -> Result<Option<SlotState>, Fault> {
+    let SourceOptions { connect, slot: name, polled, .. } = source;
     let found = slot::show(connect, name).await?;
     // The name of a slot is unique in the server, so the relay of another database may have the configured one.
     if let Some(other) =
         found.as_ref().and_then(|slot| slot.database.as_deref()).filter(|other| *other != connect.dbname())
     {
+        // For a polling relay, the name is only that of its checkpoint.
+        if polled.is_some() {
+            return Ok(None);
+        }
         let what =
             format!("nothing was done: slot {name:?} belongs to database {other:?}, not to {:?}", connect.dbname());
         return Err(

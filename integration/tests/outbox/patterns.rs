@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{LIMIT, fails, good, newest, run_cli, sql_on, until_true};
-use waljet_testbed::Rig;
+use waljet_testbed::{Rig, SLOT, connect};
 
 use super::tables::{configure, create, has, publish, status_says, succeeds, until_passed, with_tenants, write};
 use super::{events, header};
@@ -242,6 +242,52 @@ async fn polling_reads_a_swapped_table_to_its_end_and_reports_one_that_is_droppe
     }
     write(&rig, "t_a", &[3]).await?;
     has(&rig, &[("t_read", &[1]), ("t_a", &[1, 2, 3])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_polled_tenant_whose_owner_may_delete_holds_up_no_other() -> Result<()> {
+    let mut rig = without_tenants("poll").await?;
+    admit(&rig, "t_a").await?;
+    start(&mut rig).await?;
+    create(&rig, "t_b").await?;
+    sql_on(&rig, "CREATE ROLE migrator; ALTER TABLE t_b.outbox OWNER TO migrator").await?;
+    succeeds(&rig, &["init"]).await?;
+    write(&rig, "t_b", &[1]).await?;
+    has(&rig, &[("t_b", &[1])]).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    write(&rig, "t_a", &[1]).await?;
+    rig.start_relay()?;
+    has(&rig, &[("t_a", &[1]), ("t_b", &[1])]).await?;
+    status_says(&rig, 3, "poll-delete").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_of_another_database_does_not_concern_a_polling_relay() -> Result<()> {
+    let mut rig = without_tenants("poll").await?;
+    start(&mut rig).await?;
+    sql_on(&rig, "CREATE DATABASE other").await?;
+    let other = connect(&format!("{}other", rig.postgres.url().trim_end_matches("postgres"))).await?;
+    other.batch_execute(&format!("SELECT pg_create_logical_replication_slot('{SLOT}', 'pgoutput')")).await?;
+    create(&rig, "t_a").await?;
+    write(&rig, "t_a", &[1]).await?;
+    succeeds(&rig, &["init"]).await?;
+    has(&rig, &[("t_a", &[1])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_that_is_restored_before_the_first_start_takes_its_answer() -> Result<()> {
+    for source in SOURCES {
+        let mut rig = without_tenants(source).await?;
+        create(&rig, "t_old").await?;
+        let old =
+            "(aggregate_type, aggregate_id, event_type, xid, created_at) VALUES ('a', '1', 'e', '3', '2020-01-01')";
+        sql_on(&rig, &format!("INSERT INTO t_old.outbox {old}")).await?;
+        succeeds(&rig, &["init", "--skip-existing"]).await?;
+        start(&mut rig).await?;
+        write(&rig, "t_old", &[1]).await?;
+        has(&rig, &[("t_old", &[1])]).await?;
+    }
+    Ok(())
 }
 
 /// With many tables, a round queries only those that the trigger has noted, unless a row may have bypassed it.

@@ -108,7 +108,8 @@ impl AddedRows {
                 .map_err(|fault| Failure::usage([fault]))?;
         }
         let excluded = takeover::record_added(relay, added, self.published.as_deref()).await?;
-        let tables = added.table_names();
+        // The answer applies to every waiting table, so the operator has to see each of them, and not their pattern.
+        let tables = Vec::from_iter(added.tables().map(|(_, name)| name.to_string())).join(", ");
         reporter.step(InitStep::Created(&format!("record of {} of {tables}", counted(excluded, "earlier row"))));
         reporter.advise(&hint!(
             "the relay publishes all other rows of {tables}; restart it if its configuration lacked the table"

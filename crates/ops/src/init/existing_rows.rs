@@ -32,7 +32,7 @@ use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{ProvisionOptions, StepOutcome, StepResult, TableName, owner_below_superuser};
 use waljet_relay::observe::Depth;
 use waljet_relay::takeover::{self, Unsent};
-use waljet_relay::{CheckpointStore, RelayOptions, checkpoint, observe};
+use waljet_relay::{CheckpointStore, RelayOptions, checkpoint, coverage, observe};
 
 use super::backfill::warn_of_superuser;
 use super::{InitRequest, InitStep, StepReporter, condition, first_start, subscribers};
@@ -236,7 +236,9 @@ async fn check_unused(relay: &RelayOptions, request: &InitRequest) -> Result<Sta
         return Ok(Start::Continue);
     }
     // A deployment waits for this command, whose role may be unable to read the slot. `waljet verify` still finds them.
-    let Ok(Some(table)) = takeover::find_uncovered_rows(relay).await else { return Ok(Start::Continue) };
+    // A table that was added since then has its own question.
+    let uncovered = async { takeover::find_uncovered_rows(&Box::new(coverage::narrow(relay).await?)).await };
+    let Ok(Some(table)) = Box::pin(uncovered).await else { return Ok(Start::Continue) };
     if has_events(relay).await || Box::pin(copied_at(&relay.source.connect)).await?.is_some() {
         return Ok(Start::Continue);
     }
