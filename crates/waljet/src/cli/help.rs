@@ -68,7 +68,7 @@ const EXAMPLES: &[&str] = &[
     "waljet consumers accept-gap billing --yes",
     "waljet consumers skip mail 'newsletter.*' --reason 'sent by mistake' --yes",
     "waljet consumers drop-type billing order.viewed --yes",
-    "waljet test-consumer --effects 'SELECT event_id FROM invoice ORDER BY n' -- ./billing",
+    "waljet test-consumer --effects 'SELECT event_id FROM invoice ORDER BY n' -- python billing.py",
     "waljet dispatch --config /etc/waljet/waljet.toml",
     "waljet deliver --config /etc/waljet/waljet.toml",
     "waljet targets secret acme --rotate",
