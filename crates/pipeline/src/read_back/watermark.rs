@@ -38,6 +38,8 @@ pub(crate) struct Watermarks {
     /// The position after all events that may be stored up to `last_sequence`.
     horizon: Position,
     last_sequence: u64,
+    /// Whether the stream has events beyond those that were read, so that `horizon` is not known.
+    pub(crate) has_unread: bool,
 }
 
 impl Watermarks {
@@ -67,6 +69,7 @@ impl Watermarks {
     pub(crate) fn add(&mut self, sequence: u64) {
         self.last_sequence = self.last_sequence.max(sequence);
         match self.pending.back_mut() {
+            _ if self.has_unread => {}
             Some(last) if last.from == self.horizon => last.sequence = self.last_sequence,
             _ => self.pending.push_back(LowWatermark { from: self.horizon, sequence: self.last_sequence }),
         }

@@ -275,6 +275,15 @@ fn the_writers_find_the_faults_of_the_usual_pollers_and_none_in_the_relay() {
     assert!(runs < SEEDS || skips.min(reorders).min(loses + undone) > runs / 5, "the simulation sees too little");
 }
 
+/// In these seeds, a relay that has lost its lease reads only a part of what its successor has stored.
+#[test]
+fn a_replaced_relay_takes_no_unread_message_for_an_earlier_event() {
+    for seed in [439, 2262, 4505] {
+        let ([relay, ..], _) = simulate(seed);
+        assert_eq!(relay, PollingViolations::default(), "repeat with WALJET_SIM_SEED={seed}");
+    }
+}
+
 /// In these seeds, a relay is interrupted after it has planned a sequence for an event that is too large.
 #[test]
 fn a_planned_event_that_has_never_fitted_holds_up_no_refill() {

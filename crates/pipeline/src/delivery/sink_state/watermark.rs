@@ -43,6 +43,13 @@ impl SinkState {
             Some(end) => self.watermarks.extend_to(end),
             None => self.expect_any_sent_event(),
         }
+        // This relay may have been replaced, and does not know how far its successor has come. The last event shows that
+        // roughly. If the read-back has stopped early, a later generation reads the rest.
+        let history = self.identity.as_ref().map(|identity| identity.history);
+        if let Some(tail) = opened.tail.filter(|tail| Some(tail.position.history) == history) {
+            self.watermarks.extend_to(after(tail.position));
+        }
+        self.watermarks.has_unread = opened.stored.through.is_some();
         self.watermarks.add(opened.last_sequence);
     }
 
