@@ -77,11 +77,7 @@ pub(super) fn attach(stored: &Stored, stream: &StreamState, opening: Opening<'_>
         Stored::Normal(head, relation)
             if *relation != Relation::Other && head.reach() > stream.last && reports_gaps =>
         {
-            let (name, last, reach) = (&stream.name, stream.last, head.reach());
-            Some(Attachment::Gap(stream_went_back(format!(
-                "stream {name:?} has lost messages: it ends at {last}, but its journal of published events ends at \
-                 {reach}"
-            ))))
+            Some(Attachment::Gap(ends_before_journal(stream, head.reach())))
         }
         Stored::Normal(head, relation) => continue_normal(head, *relation, stream),
         Stored::OutgrownRecord { loss: Some(loss), .. } if reports_gaps => {
@@ -184,6 +180,14 @@ fn begin(is_record_only: bool, stream: &StreamState, opening: Opening<'_>) -> He
 fn last_not_resent(stream: &StreamState, opening: Opening<'_>) -> u64 {
     let known = opening.known.filter(|known| known.created == stream.created && !opening.is_takeover);
     known.map_or(stream.last, |known| known.last_sequence.min(stream.last))
+}
+
+/// Returns the gap of a stream that ends before `reach`, the last sequence of its journal.
+pub(super) fn ends_before_journal(stream: &StreamState, reach: u64) -> Fault {
+    let StreamState { name, last, .. } = stream;
+    stream_went_back(format!(
+        "stream {name:?} has lost messages: it ends at {last}, but its journal of published events ends at {reach}"
+    ))
 }
 
 /// Returns the gap of a repair that was interrupted.

@@ -48,6 +48,8 @@ pub(super) struct Indexed {
     pub(super) pending: PendingPages,
     /// The last sequence of the stored plan: the entries that were written before their messages were sent.
     pub(super) planned_to: u64,
+    /// The run of NATS in which the sink task last opened the stream.
+    pub(super) opened_in: Option<String>,
     pub(super) checked: Checked,
     /// Whether a replay has published copies that the sink task has not seen.
     pub(super) has_new_copies: bool,

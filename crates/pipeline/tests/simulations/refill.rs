@@ -262,6 +262,11 @@ fn a_second_loss_between_two_requests_of_a_refill_is_no_obstacle() {
 }
 
 #[test]
+fn a_retried_dead_letter_keeps_its_sequence_if_it_is_lost_before_its_acknowledgement_arrives() {
+    assert_eq!(with_paused_clock(|| simulate(1842, |_| {})), Ok(()));
+}
+
+#[test]
 fn the_simulation_finds_a_journal_that_is_not_written_before_dead_letters_return() {
     assert!((0..300).any(|seed| with_paused_clock(|| simulate(seed, |world| world.journal.forget_plans())).is_err()));
 }

@@ -10,6 +10,7 @@ use waljet_fault::Fault;
 use super::Recorder;
 use crate::StoredEvent;
 use crate::error::JOURNAL;
+use crate::journal::attach::ends_before_journal;
 use crate::journal::floor::{first_younger, raise_floor};
 use crate::journal::reconcile::{Checked, Evicted, Search, reconcile};
 use crate::journal::removals::{self, Absences, LISTED};
@@ -48,9 +49,12 @@ impl Recorder {
         if self.status() != JournalStatus::Indexed || self.cache.is_some() {
             return Ok(());
         }
+        let state = self.stream.state().await?;
+        if self.may_have_lost_planned_events(&state) && resume.is_some() {
+            return Err(ends_before_journal(&state, self.planned_to()));
+        }
         // Search now if this run of NATS was not checked yet. If that needs a full scan, leave it to the next poll,
         // unless a shared stream lacks its last event: that must be repaired before anything newer is published.
-        let state = self.stream.state().await?;
         let may_search_now = state.deleted <= LISTED || (state.sharing.stores_foreign_messages && lacks_last_event);
         if may_search_now && !self.has_searched_in_run(&state).await {
             self.reconcile_removals(now).await.map(drop).or_else(|fault| self.continue_without_journal(fault))?;
@@ -68,6 +72,16 @@ impl Recorder {
                 .await
                 .or_else(|fault| self.continue_without_journal(fault).map(|()| false))?;
         if must_wait { Err(holes.into_fault()) } else { Ok(()) }
+    }
+
+    /// Notes the run of NATS, and returns whether it has changed while the plan goes beyond the stream. NATS may then
+    /// have stored a planned event, shown it to a reader and lost it, all without an acknowledgement. Only a refill
+    /// gives that event the same sequence again. A shared stream does not keep sequences.
+    fn may_have_lost_planned_events(&self, stream: &StreamState) -> bool {
+        let previous = self.update(|state| state.indexed()?.opened_in.replace(stream.servers.clone()));
+        previous.is_some_and(|run| run != stream.servers)
+            && self.planned_to() > stream.last
+            && !stream.sharing.stores_foreign_messages
     }
 
     /// Signals an idle sink task if a replay has published the stream's last message. A busy sink task learns that from
