@@ -9,7 +9,7 @@
 //! | source | interrupted backfill | its mark is in the database | that of the backfill |
 //! | | invalidated slot | PostgreSQL says so | `slot-invalidated` |
 //! | | wrong slot name | there is no slot, and another one has the stream's checkpoint | `slot-missing` |
-//! | | lost slot, dump restored in place | there is no slot, although a relay has published | `slot-missing` |
+//! | | lost slot, failover without it, dump restored in place | there is no slot, although a relay has published | `slot-missing` |
 //! | | lost polling checkpoint | there is none, although the stream has events | `checkpoint-missing` |
 //! | | failover or restore, with polling | the checkpoint has another timeline | `database-changed` |
 //! | | failover or restore, with a slot | the server's WAL lacks the checkpoint's position | `wal-behind` |
@@ -28,6 +28,12 @@
 //! the slot anyway, and so applies that rule to what it receives (`delivery/sink_state/lost_commit.rs`). Finding holes
 //! takes a scan (`journal/removals.rs`), whose result is [`Facts::holes`]. A hole does not stop the relay, and
 //! `plan.rs` decides about it.
+//!
+//! `plan.rs` also decides the remedy of every gap. Unless `postgres.on_gap`, `waljet serve` or an operator allows more,
+//! a relay repairs only a changed publication and the loss of the stream's newest messages, and stops at the others.
+//!
+//! Two incidents are found before these rules apply. `admission.rs` in `waljet-ops` rejects a copy of the database, and
+//! the startup checks report a dropped publication.
 
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::{Action, Fault};
