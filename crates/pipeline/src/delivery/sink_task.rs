@@ -256,6 +256,9 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
                     {
                         return Ok(GenerationEnd::Invalidated);
                     }
+                    if state.has_void_plan() && let Some(Err(fault)) = state.write_plan(state.window.end()).await? {
+                        return Ok(GenerationEnd::Failed(fault));
+                    }
                     if state.needs_eviction() && let Some(Err(fault)) = state.wait_for_credit().await? {
                         return Ok(GenerationEnd::Failed(fault));
                     }

@@ -266,6 +266,23 @@ fn a_retried_dead_letter_keeps_its_sequence_if_it_is_lost_before_its_acknowledge
     assert_eq!(with_paused_clock(|| simulate(1842, |_| {})), Ok(()));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_dead_letter_that_is_discarded_after_a_failed_retry_stays_out_of_the_stream() {
+    let world = RefillWorld::new(Fence::ExpectedSequence, 0.0, 1);
+    let Repair { broker, dead_letters, .. } = &world.servers;
+    broker.refuse([format!("event-{EVENTS}")]);
+    let mut process = Box::pin(world.process());
+    assert!(timeout(SETTLE_PERIOD, &mut process).await.is_err());
+    let (number, id) = dead_letters.in_state(&[DeadLetterState::Dead]).remove(0);
+    dead_letters.retry(number);
+    assert!(timeout(SETTLE_PERIOD, &mut process).await.is_err());
+    dead_letters.discard(number);
+    assert!(timeout(SETTLE_PERIOD, process).await.is_err());
+    broker.accept(&id);
+    let before = world.stream();
+    assert_eq!((world.run_for(SETTLE_PERIOD).await, world.stream()), (None, before));
+}
+
 #[test]
 fn the_simulation_finds_a_journal_that_is_not_written_before_dead_letters_return() {
     assert!((0..300).any(|seed| with_paused_clock(|| simulate(seed, |world| world.journal.forget_plans())).is_err()));

@@ -178,6 +178,13 @@ impl SinkState {
         recorder.status() == JournalStatus::Indexed && (is_unrepeatable || next <= recorder.planned_to())
     }
 
+    /// Returns whether the stored plan has events that are not about to be sent, such as a dead letter that was
+    /// rejected again. A refill would publish them, even if an operator has discarded them by then.
+    pub(crate) fn has_void_plan(&self) -> bool {
+        let is_beyond_stream = |recorder: &Arc<Recorder>| recorder.planned_to() > self.last_sequence();
+        self.window.is_empty() && self.is_idle() && self.recorder.as_ref().is_some_and(is_beyond_stream)
+    }
+
     /// Writes a plan for the entries from `first` on, up to the first one that needs no plan or may not be sent.
     /// Nothing may be in flight. The outer error ends the task; the inner one is retried. Returns `None` if the task is
     /// finished first.
