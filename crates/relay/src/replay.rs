@@ -49,7 +49,7 @@ use crate::assemble::{RunMode, StatusViews, assemble_finite};
 use crate::checkpoint::RelayCheckpointStore;
 use crate::drive::{OnConfigurationError, RunOutcome, drive};
 use crate::error::REPLAY;
-use crate::journal::{Restore, how_to_restore};
+use crate::journal::{Restore, covers_stream, how_to_restore};
 use crate::process_state::ProcessState;
 use crate::source::FiniteSource;
 use crate::{Call, RelayOptions};
@@ -226,7 +226,7 @@ async fn check_restored(relay: &RelayOptions, ids: CopyIds) -> Result<(), Fault>
     let Some(loss) = crate::observe::stream_loss(relay).await else { return Ok(()) };
     let is_in_the_way = match how_to_restore(relay).await? {
         // The copies would take the sequences of the lost events, and reach subscribers before their predecessors.
-        Restore::Refill => true,
+        Restore::Refill if covers_stream(relay).await? => true,
         // No repair restores the events of a stream that removes consumed messages.
         Restore::Undecidable(_) => false,
         // NATS would drop the restored events as duplicates of the copies, which workers and webhooks ignore.
