@@ -82,7 +82,8 @@ pub use setup::install::{
 };
 pub use setup::matching_tables::set_up_new_tables;
 pub use setup::message_limit::note_message_limit;
-pub use setup::polling::{give_up_deleting, polling_faults, stops_start};
+pub use setup::polling::conditions::TENANT_DELETING;
+pub use setup::polling::{give_up_deleting, polling_faults};
 pub use setup::provision::{ProvisionOptions, ProvisionTable, init, plan};
 pub use setup::publication::{are_same_tables, columns, unchanged_tables};
 pub use setup::slot::{Failover, SlotLifetime, SlotState};

@@ -34,7 +34,8 @@ pub struct Preflight {
     /// The checks of webhooks, which a relay does not make.
     pub deliver: Vec<Check>,
     /// Faults for `check` that are only warnings for `run`, because the relay works until the problem really occurs.
-    strict: Vec<Check>,
+    /// Each has its index in `postgres`.
+    strict: Vec<(usize, Check)>,
 }
 
 impl Preflight {
@@ -81,12 +82,10 @@ impl Preflight {
     }
 
     /// Adds the gaps that a relay would find when it starts, for `waljet check`. Also turns the warnings in `strict`
-    /// back into faults.
+    /// back into faults, so no check may have been added or removed yet.
     pub async fn add_diagnosis(&mut self, config: &RelayOptions) {
-        for check in self.strict.drain(..) {
-            if let Some(downgraded) = self.postgres.iter_mut().find(|other| other.name == check.name) {
-                *downgraded = check;
-            }
+        for (index, check) in self.strict.drain(..) {
+            self.postgres[index] = check;
         }
         let mut facts = observe(config, Depth::Losses).await;
         if diagnose(&facts).stream.fault().is_some() {
@@ -290,18 +289,20 @@ fn hint_at_init(checks: &mut [Check]) {
 }
 
 /// Changes faults that do not prevent publishing into warnings, and returns the original faults. Ids can be unique
-/// without a unique index, a relay that may not clean up can still publish, and the outdated tables of another
-/// component hold up only that component.
-fn downgrade_to_warnings(checks: &mut [Check]) -> Vec<Check> {
+/// without a unique index, a relay that may not clean up can still publish, the outdated tables of another component
+/// hold up only that component, and one tenant's privileges must not stop the others.
+fn downgrade_to_warnings(checks: &mut [Check]) -> Vec<(usize, Check)> {
     let mut strict = Vec::new();
-    for check in checks {
+    for (index, check) in checks.iter_mut().enumerate() {
         if let Finding::Fault(fault) = &check.finding
             && check.name != waljet_postgres::COMMON_IDS
-            && ([SAME_ID, SCHEMA_OLDER].contains(&fault.code) || check.name == CLEAN_UP && fault.code == PRIVILEGE)
+            && ([SAME_ID, SCHEMA_OLDER].contains(&fault.code)
+                || check.name == CLEAN_UP && fault.code == PRIVILEGE
+                || check.name == waljet_postgres::TENANT_DELETING)
         {
             let hint = fault.advice.clone().unwrap_or_default();
             let warning = Check::warning(check.name.clone(), fault.message.clone(), hint);
-            strict.push(std::mem::replace(check, warning));
+            strict.push((index, std::mem::replace(check, warning)));
         }
     }
     strict
@@ -366,6 +367,6 @@ mod tests {
             vec![Check::good("a", "b"), Check::fault("ids", Fault::new(SAME_ID, "may repeat").hint("fix it"))];
         let strict = downgrade_to_warnings(&mut checks);
         assert!(matches!(&checks[1].finding, Finding::Warning { hint, .. } if hint == "fix it"));
-        assert!(matches!(&strict[..], [Check { finding: Finding::Fault(_), .. }]));
+        assert!(matches!(&strict[..], [(_, Check { finding: Finding::Fault(_), .. })]));
     }
 }

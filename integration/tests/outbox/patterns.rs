@@ -258,7 +258,14 @@ async fn a_polled_tenant_whose_owner_may_delete_holds_up_no_other() -> Result<()
     write(&rig, "t_a", &[1]).await?;
     rig.start_relay()?;
     has(&rig, &[("t_a", &[1]), ("t_b", &[1])]).await?;
-    status_says(&rig, 3, "poll-delete").await
+    status_says(&rig, 3, "poll-delete").await?;
+    rig.relay()?.terminate(LIMIT)?;
+    succeeds(&rig, &["repair", "--yes"]).await?;
+    // A table that is configured by name still stops the relay.
+    rig.set("outbox.table", "t_b.outbox")?;
+    let stopped = run_cli(&rig, &["run"]).await?;
+    ensure!(stopped.code != 0 && stopped.err.contains("poll-delete"), "{}", stopped.err);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -119,7 +119,7 @@ async fn check_source(control: &ControlConnection, options: &SourceOptions) -> V
 async fn check_polling(control: &ControlConnection, options: &SourceOptions) -> Vec<Check> {
     let primary = result("primary", control.standby.then(polling::on_standby), "the server is a primary");
     let mut checks = vec![server::version(control), primary];
-    let conditions = polling::conditions::check_all(control, options.polled_tables(), None);
+    let conditions = polling::conditions::check_all(control, options.polled_tables(), &options.patterns, None);
     let (table, conditions, own) =
         tokio::join!(Box::pin(table::check(control, options)), conditions, polling::check_own(control, options));
     add_results("table", table, &mut checks);

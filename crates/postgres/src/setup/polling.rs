@@ -20,7 +20,7 @@ use waljet_pipeline::poll::never_started;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
-use crate::error::{POLL_DELETE, PRIVILEGE, STANDBY};
+use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::findings::fault_of;
 use crate::setup::init_lock::acquire_init_lock;
@@ -89,15 +89,6 @@ pub(super) fn left_over(slot: &str) -> Check {
     Check::warning("slot", what, hint!("drop it ({DROP_SLOT_WARNING}): {}", command("slot drop --yes")))
 }
 
-/// Returns whether a fault of the checks keeps a relay from starting.
-///
-/// The owner of a new tenant's table may delete from it until someone revokes that. The relay reports that, but reads
-/// on: a stop would hold up all other tenants, and only give the owner more time to delete unread rows.
-#[must_use]
-pub fn stops_start(options: &SourceOptions, fault: &Fault) -> bool {
-    fault.code != POLL_DELETE || options.patterns.is_empty()
-}
-
 /// Returns the faults that would stop a relay with this role from polling the tables.
 pub fn polling_faults<'a>(
     options: &'a SourceOptions,
@@ -105,7 +96,7 @@ pub fn polling_faults<'a>(
 ) -> BoxFuture<'a, Result<Vec<Fault>, Fault>> {
     Box::pin(async move {
         let control = ControlConnection::connect(&options.connect).await?;
-        let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
+        let checks = conditions::check_all(&control, options.polled_tables(), &options.patterns, role).await?;
         Ok(checks.into_iter().filter_map(fault_of).collect())
     })
 }

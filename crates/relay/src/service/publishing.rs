@@ -62,12 +62,7 @@ impl RelayService<'_> {
         let checked = if self.has_checked_tables { coverage::without_known_matches(config) } else { config.clone() };
         let check_options = Box::new(RelayOptions { catches_up: self.flags().policy() == Policy::Any, ..checked });
         let checks = async {
-            let mut preflight = Preflight::make(&check_options, &control).await;
-            // The source reports the other faults.
-            preflight.postgres.retain(|check| match &check.finding {
-                Finding::Fault(fault) => waljet_postgres::stops_start(&config.source, fault),
-                _ => true,
-            });
+            let preflight = Preflight::make(&check_options, &control).await;
             // The relay of a repair is never a standby.
             if self.repair_target.is_none() {
                 self.process.standby.record_preflight(&preflight);

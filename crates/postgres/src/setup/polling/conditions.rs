@@ -20,23 +20,30 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, optional, text};
 use crate::connect::settings::see_all_rows;
 use crate::error::{POLL_DELETE, POLL_SEQUENCE, POLL_XID, PRIVILEGE, ROW_SECURITY, TABLE_KIND};
-use crate::options::{PolledTable, TableName};
+use crate::options::{Patterns, PolledTable, TableName};
 use crate::setup::findings::result;
 use crate::sql::{quote_ident, quote_literal};
 
 /// The trigger that corrects transaction ids.
 pub(crate) const TRIGGER: &str = "waljet_xid";
 
+/// The name of the check that only the relay may delete from a table that matches a pattern.
+///
+/// Its fault stops no relay. The owner of a new tenant's table may delete from it until someone revokes that. A stop
+/// would hold up all other tenants, and only give the owner more time to delete unread rows.
+pub const TENANT_DELETING: &str = "tenant's rows";
+
 /// Checks all tables that exist, for a relay with this role; the default is the connected one.
 pub(crate) fn check_all<'a>(
     control: &'a ControlConnection,
     tables: &'a [PolledTable],
+    patterns: &'a Patterns,
     role: Option<&'a str>,
 ) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
     Box::pin(async move {
         let mut checks = Vec::new();
         for found in Conditions::read_all(control, tables, role).await?.into_iter().flatten() {
-            checks.extend(found.checks());
+            checks.extend(found.checks(patterns));
             if let Some(column) = &found.sequence {
                 let may_read = found.has_index() && found.read_access_fault().is_none();
                 checks.extend(Box::pin(column.check_order(control, may_read)).await?);
@@ -130,7 +137,7 @@ impl<'a> Conditions<'a> {
         [self.xid_column(), self.sequence_column(), denied].into_iter().flatten().collect()
     }
 
-    fn checks(&self) -> Vec<Check> {
+    fn checks(&self, patterns: &Patterns) -> Vec<Check> {
         let PolledTable { name, xid, sequence, .. } = self.table;
         let index = if self.has_index() {
             Check::good("index", format!("{name} has an index on {xid}"))
@@ -151,7 +158,7 @@ impl<'a> Conditions<'a> {
                 format!("{name}.{sequence} has a sequence without cache"),
             ),
             result(
-                "deleting",
+                if patterns.matched.contains_key(name) { TENANT_DELETING } else { "deleting" },
                 self.delete_access_fault(),
                 format!("only the relay and superusers may delete from {name}"),
             ),

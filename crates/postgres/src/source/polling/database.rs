@@ -22,7 +22,7 @@ use crate::connect::shared_connection::SharedControlConnection;
 use crate::connect::wal_functions::WalFunctions;
 use crate::options::{PolledTable, SourceOptions, TableName};
 use crate::setup::findings::fault_of;
-use crate::setup::polling::{conditions, on_standby, stops_start};
+use crate::setup::polling::{conditions, on_standby};
 use crate::source::replication::state::{PublicationState, SourceState};
 use crate::sql::quote_literal;
 
@@ -242,14 +242,16 @@ impl PolledDatabase {
             tables.retain(|table| !patterns.matched.contains_key(&table.name) || changes.is_pending(&table.name));
         }
         let request = self.request().await?;
-        let checks = conditions::check_all(&request.control, &tables, None).await;
+        let checks = conditions::check_all(&request.control, &tables, &self.options.patterns, None).await;
+        let (of_tenants, others): (Vec<_>, Vec<_>) =
+            self.finish(request, checks)?.into_iter().partition(|check| check.name == conditions::TENANT_DELETING);
+        let fault = match others.into_iter().find_map(fault_of) {
+            Some(fault) if checked_at.is_none() => return Err(fault),
+            fault => fault.or_else(|| of_tenants.into_iter().find_map(fault_of)),
+        };
+        let is_logged = checked_at.is_some() || fault.is_some();
         // A polling relay has no publication, but reports the result in the same field of its status.
-        let mut faults: Vec<Fault> = self.finish(request, checks)?.into_iter().filter_map(fault_of).collect();
-        if let Some(index) = faults.iter().position(|fault| checked_at.is_none() && stops_start(&self.options, fault)) {
-            return Err(faults.swap_remove(index));
-        }
-        let is_logged = checked_at.is_some() || !faults.is_empty();
-        let new_state = PublicationState::of(faults.into_iter().next());
+        let new_state = PublicationState::of(fault);
         self.state().checked_at = Some(Instant::now());
         if is_logged && self.source_state.borrow().publication != new_state {
             match &new_state {
