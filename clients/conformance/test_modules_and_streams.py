@@ -110,6 +110,10 @@ def test_two_modules_move_one_after_the_other(team: Team, way: str) -> None:
     relay = team.start(run)
     orders.write("order")
     team.wait_for_slot(active=True)
+    # The other poller works on, so its messages lie between the relay's.
+    team.run("waljet wait")
+    billing.poll()
+    billing.write("invoice")
     with (team.folder / "waljet.toml").open("a") as file:
         print('\n[retention]\nkeep = "30d"', file=file)
 

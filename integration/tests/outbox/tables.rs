@@ -246,6 +246,28 @@ async fn a_table_that_is_empty_at_init_needs_no_answer_for_its_later_rows() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_rows_of_an_added_table_are_not_in_doubt_if_the_journal_lacks_older_events() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set("retention.keep", "0s")?;
+    rig.set("retention.interval", "500ms")?;
+    // Without this column, the checkpoint's snapshot says nothing about a row.
+    rig.set("outbox.columns.xid", "")?;
+    rig.up().await?;
+    write(&rig, "public", &[1]).await?;
+    until_true(&rig, "SELECT count(*) > 0 FROM waljet.journal_page").await?;
+    sql_on(&rig, "DELETE FROM outbox").await?;
+    until_true(&rig, "SELECT floor = 2 AND NOT EXISTS (TABLE waljet.journal_page) FROM waljet.journal").await?;
+    create(&rig, "a").await?;
+    write(&rig, "a", &[1, 2, 3]).await?;
+    publish(&rig, "a").await?;
+    rig.set_raw("outbox.tables", "[{ table = 'a.outbox', columns = { xid = '' } }]")?;
+    succeeds(&rig, &["init", "--backfill", "--where", "payload <> '1'"]).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    rig.start_relay()?;
+    has(&rig, &[("public", &[1]), ("a", &[2, 3])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_is_dropped_while_it_waits_stops_no_other() -> Result<()> {
     let mut rig = with_tenants("wal", &[]).await?;
     create(&rig, "a").await?;

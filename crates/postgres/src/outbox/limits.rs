@@ -157,6 +157,7 @@ impl AgeColumns {
             inserted_at: text(row, "inserted_at").parse().ok(),
             xid: text(row, "xid").parse().ok(),
             is_before_snapshot: flag(row, "is_before"),
+            is_of_new_table: false,
         };
         rows.read(&sql, |row| each(text(row, "id"), age(row))).await
     }

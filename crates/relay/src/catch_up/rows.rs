@@ -221,8 +221,7 @@ impl<O> Rows for RecoveryServers<O> {
             let columns = &self.ages[index];
             let (key, is_new) = (columns.key(), self.config.source.changes.is_new(&rows.table));
             let each_row = |row_id: &str, age| {
-                // However old a row of a new table is, it is new to the relay, so its event cannot have expired.
-                let age = if is_new { RowAge { created_at: Some(i64::MAX), ..RowAge::default() } } else { age };
+                let age = if is_new { RowAge { is_of_new_table: true, ..RowAge::default() } } else { age };
                 each(&key, IdDigest::of(&event_ids.event_id(row_id)), age);
             };
             columns.ages((&rows, filter), snapshot, each_row).await?;

@@ -84,6 +84,8 @@ pub struct RowAge {
     pub xid: Option<u64>,
     /// Whether this cluster wrote it before the `snapshot` that was passed to `Rows::ages`.
     pub is_before_snapshot: bool,
+    /// Whether its table is new to the relay, so that its event cannot have expired, however old the row is.
+    pub is_of_new_table: bool,
 }
 
 /// What a catch-up has to publish. Scripts rely on the member names.

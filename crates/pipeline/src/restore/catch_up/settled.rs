@@ -144,7 +144,7 @@ impl<'a> JournalEvidence<'a> {
         let classify = |table: &str, id: IdDigest, age: &RowAge| {
             if journaled.contains(&id) {
                 RowClass::Settled
-            } else if except.contains(&id) {
+            } else if except.contains(&id) || age.is_of_new_table {
                 RowClass::Missing
             } else {
                 evidence.classify(limits.as_ref().and_then(|all| all.get(table)), age)
@@ -322,7 +322,7 @@ mod tests {
 
     fn row(sequence: i64, created_at: i64, xid: u64) -> RowAge {
         let (sequence, created_at, xid) = (Some(sequence), Some(created_at), Some(xid));
-        RowAge { sequence, created_at, inserted_at: created_at, xid, is_before_snapshot: false }
+        RowAge { sequence, created_at, inserted_at: created_at, xid, ..RowAge::default() }
     }
 
     #[test]

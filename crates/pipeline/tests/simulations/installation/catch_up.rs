@@ -140,7 +140,7 @@ impl Rows for ModelBackend<'_> {
     ) -> Result<(), Fault> {
         for OutboxRow { id, seq, created_at, xid, .. } in self.rows(stored) {
             let (sequence, created_at, xid) = (Some(seq), Some(created_at), Some(xid));
-            let age = RowAge { sequence, created_at, inserted_at: created_at, xid, is_before_snapshot: false };
+            let age = RowAge { sequence, created_at, inserted_at: created_at, xid, ..RowAge::default() };
             each(TABLE, IdDigest::of(&id), age);
         }
         Ok(())
