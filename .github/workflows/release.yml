@@ -16,8 +16,14 @@ defaults:
 
 jobs:
   linux:
-    runs-on: ubuntu-24.04
+    runs-on: ${{ matrix.system }}
     timeout-minutes: 60
+    strategy:
+      matrix:
+        # The libraries are the same everywhere, so only one job uploads them.
+        include:
+          - { system: ubuntu-24.04, files: "*" }
+          - { system: ubuntu-24.04-arm, files: "*linux*" }
     steps:
       - uses: actions/checkout@v7
         with:
@@ -27,14 +33,14 @@ jobs:
         run: |
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends musl-tools
-          rustup target add x86_64-unknown-linux-musl
+          rustup target add "$(uname -m)-unknown-linux-musl"
       - run: deploy/release target/packages
       - name: The tag names this version
         run: test -f "target/packages/waljet-${GITHUB_REF_NAME#v}.tgz"
       - uses: actions/upload-artifact@v7
         with:
-          name: packages-linux
-          path: target/packages
+          name: packages-${{ matrix.system }}
+          path: target/packages/${{ matrix.files }}
           if-no-files-found: error
 
   macos:
@@ -63,7 +69,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        system: [ubuntu-24.04, macos-15]
+        system: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
         language: [Python, Node]
     steps:
       - uses: actions/checkout@v7

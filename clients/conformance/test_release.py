@@ -97,13 +97,14 @@ def test_a_lock_file_from_a_mac_works_on_linux(tmp_path: Path) -> None:
     commands = {
         line for page in pages for line in re.findall(r"npm install [^`\n]*waljet-bin[^`\n]*", page.read_text())
     }
-    # All pages have the same command for the first system.
-    [first], [second] = ([line for line in commands if ("@file:" in line) == is_second] for is_second in (False, True))
-    [version] = re.findall(r"waljet-bin-([\d.]+)-", first)
+    # All pages have the same command.
+    [install] = commands
+    [version] = re.findall(r"waljet-bin-([\d.]+)-", install)
     binaries = runpy.run_path(str(ROOT / "deploy/binaries"))
 
     def pack(*system: str) -> None:
-        contents = binaries["Contents"](version, binaries["MACHINES"][system], system[0].encode(), b"", {}, b"")
+        program = " ".join(system).encode()
+        contents = binaries["Contents"](version, binaries["MACHINES"][system], program, b"", {}, b"")
         binaries["write_npm_archive"](tmp_path, contents)
 
     def npm(command: str, system: str, cpu: str) -> str | None:
@@ -116,8 +117,10 @@ def test_a_lock_file_from_a_mac_works_on_linux(tmp_path: Path) -> None:
 
     (tmp_path / "package.json").write_text("{}")
     pack("Darwin", "arm64")
-    assert npm(first, "darwin", "arm64") == "Darwin"
+    assert npm(install, "darwin", "arm64") == "Darwin arm64"
     assert npm("npm ci", "linux", "x64") is None
     pack("Linux", "x86_64")
-    assert npm(second, "darwin", "arm64") == "Darwin"
-    assert npm("npm ci", "linux", "x64") == "Linux"
+    pack("Linux", "aarch64")
+    assert npm(install, "darwin", "arm64") == "Darwin arm64"
+    assert npm("npm ci", "linux", "x64") == "Linux x86_64"
+    assert npm("npm ci", "linux", "arm64") == "Linux aarch64"
