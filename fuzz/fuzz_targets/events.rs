@@ -27,7 +27,7 @@ fn assembler(choice: u8) -> Assembler {
     let table = OutboxTable {
         schema: "public".into(),
         name: "outbox".into(),
-        columns,
+        columns: columns.into(),
         json_only: choice & 1 != 0,
         id_prefix: None,
         body: None,
