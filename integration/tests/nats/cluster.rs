@@ -45,13 +45,14 @@ async fn a_new_stream_and_its_buckets_get_three_replicas_if_three_servers_can_ho
         rig.set("dead_letter.store", "nats")?;
         rig.init().await?;
         let nodes = cluster.as_ref().map_or(std::slice::from_ref(&rig.nats), NatsCluster::nodes);
-        let list: serde_json::Value = waljet_integration::jetstream_at(&nodes[0].url())
-            .await?
-            .request("STREAM.LIST", &serde_json::json!({}))
-            .await?;
-        let found: Vec<_> =
-            list["streams"].as_array().into_iter().flatten().map(|info| &info["config"]["num_replicas"]).collect();
-        ensure!(found.len() == 2 && found.iter().all(|count| **count == replicas), "{servers} servers: {list}");
+        let jetstream = waljet_integration::jetstream_at(&nodes[0].url()).await?;
+        // STREAM.LIST leaves out a stream whose leader the cluster's leader cannot reach yet.
+        let names: serde_json::Value = jetstream.request("STREAM.NAMES", &serde_json::json!({})).await?;
+        let mut found = Vec::new();
+        for name in names["streams"].as_array().into_iter().flatten().filter_map(serde_json::Value::as_str) {
+            found.push(jetstream.get_stream(name).await?.cached_info().config.num_replicas);
+        }
+        ensure!(found == [replicas; 2], "{servers} servers: {found:?} replicas for {names}");
     }
     Ok(())
 }
