@@ -34,7 +34,9 @@ pub fn plain_text(text: &str) -> String {
 #[must_use]
 pub fn plain_output(output: &str) -> Cow<'_, str> {
     let is_escaped = |character: char| is_interpreted(character) && !matches!(character, '\n' | '\t');
-    if !output.contains(is_escaped) {
+    // Without an early exit, the compiler checks many bytes at once. All output of `waljet tail` passes through here.
+    let is_plain_ascii = output.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~' | b'\n'));
+    if is_plain_ascii || !output.contains(is_escaped) {
         return output.into();
     }
     let mut shown = String::with_capacity(output.len());
