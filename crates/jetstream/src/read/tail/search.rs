@@ -182,7 +182,8 @@ pub(super) async fn search(
     // Each step reads `low..end`. Down to `floor`, where events of the relay are known to exist, the steps grow
     // exponentially and without limit. Below `floor`, they are charged to the budget.
     while end > first && found.tail.position.is_none() {
-        let floor = if found.has_relay_message { first } else { known.map_or(end, |known| known.sequence) };
+        let known_sequence = known.map(|known| known.sequence).filter(|sequence| *sequence < end);
+        let floor = known_sequence.unwrap_or(if found.has_relay_message { first } else { end });
         let is_charged = floor >= end;
         let low = if is_charged {
             let Some(length) = budget.reserve_step(found.messages) else { break };
