@@ -16,9 +16,9 @@
 //! A *hole* is a message lost in the middle of the stream. A *gap* is the fault that stops the relay because events may
 //! be missing.
 
+mod new_sequences;
 mod present;
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use tracing::{debug, info, warn};
@@ -27,6 +27,7 @@ use waljet_fault::Remedy::AcceptGap;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, counted, hint};
 
+use self::new_sequences::NewSequences;
 use self::present::PresentEvents;
 use super::publisher::open;
 use super::{Refill, RefillBlockReason, RefillPolicy, RefillProgress};
@@ -39,7 +40,7 @@ use crate::journal::{
     EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalReader, JournaledStream, Originals, StreamState,
     find_holes,
 };
-use crate::{BrokerView, Checkpoint, DeadLetters, OutboundMessage, Placement, Sink, StoredEvent, StreamMark};
+use crate::{BrokerView, Checkpoint, DeadLetters, IdSet, OutboundMessage, Placement, Sink, StoredEvent, StreamMark};
 
 /// What became of the lost events.
 #[derive(Debug, Default)]
@@ -53,8 +54,8 @@ pub struct Republication {
     /// The events that cannot be rebuilt, because the outbox has no row for them.
     pub without_row: u64,
     published: u64,
-    /// For each event that is stored now, its old sequence and its new one. Both ascend.
-    sequences: Vec<(u64, u64)>,
+    /// Where the events are stored now.
+    sequences: NewSequences,
     /// The lowest sequence of an event that stays ahead of its predecessors.
     first_out_of_order: Option<u64>,
     /// The stream before the repair. `None` if it had lost nothing.
@@ -67,13 +68,8 @@ impl Republication {
     /// events are stored. `None` if no acknowledged event was published again.
     #[must_use]
     pub fn new_ack_floor(&self, old: u64) -> Option<u64> {
-        let acknowledged = self.sequences.partition_point(|(sequence, _)| *sequence <= old);
-        let floor = self.sequences[..acknowledged].last()?.1;
+        let floor = self.sequences.at_or_before(old)?;
         Some(self.first_out_of_order.map_or(floor, |first| floor.min(first - 1)))
-    }
-
-    fn last_sequence(&self) -> u64 {
-        self.sequences.last().map_or(0, |(_, new)| *new)
     }
 }
 
@@ -152,7 +148,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         self.publish_missing((&head, first), &present, &mut done, on_progress).await?;
         let after = self.stream.state().await?;
         if after.is_full {
-            done.evicted = done.sequences.partition_point(|(_, new)| *new < after.first) as u64;
+            done.evicted = done.sequences.count_before(after.first);
         }
         done.report(&state.name);
         Ok(Ok(done))
@@ -219,7 +215,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         for original in &present.superseded {
             self.delete_original(*original, done).await?;
         }
-        let mut seen = HashSet::new();
+        let mut seen = IdSet::default();
         // The sink numbers its messages with tokens, which begin at 0 each time it is opened.
         let mut token = None;
         let mut reader = JournalReader::for_refill(self.journal, head.plan.clone(), first..=head.reach());
@@ -228,9 +224,11 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let total = (head.reach() + 1).saturating_sub(first);
         while let Some((entry, message)) = reader.next_message(&mut self.originals, &is_wanted).await? {
             on_progress(RefillProgress { done: entry.sequence - first, total });
-            if !seen.insert(present.key(&entry)) {
+            let key = present.key(&entry);
+            if seen.contains(&key) {
                 continue;
             }
+            seen.insert(key);
             let stored = match (present.sequence_of(&entry), message) {
                 // A record-only journal is in commit order, which the stream never had.
                 (Some(_), _) if !present.is_exact => None,
@@ -241,7 +239,9 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
                     None
                 }
             };
-            done.sequences.extend(stored.map(|new| (entry.sequence, new)));
+            if let Some(new) = stored {
+                done.sequences.push(entry.sequence, new);
+            }
         }
         if reader.reached() < head.end {
             let what = format!(
@@ -251,8 +251,9 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             return Err(Fault::acting(REFILL, Action::Halt, what));
         }
         for sequence in present.in_flight() {
-            let stored = self.put_in_order(sequence, done).await?;
-            done.sequences.extend(stored.map(|new| (u64::MAX, new)));
+            if let Some(new) = self.put_in_order(sequence, done).await? {
+                done.sequences.push(u64::MAX, new);
+            }
         }
         Ok(())
     }
@@ -298,7 +299,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     /// Moves a stored event to the stream's end if one of its predecessors is stored after it. Returns its sequence,
     /// unless it stays out of order.
     async fn put_in_order(&mut self, sequence: u64, done: &mut Republication) -> Result<Option<u64>, Fault> {
-        if sequence > done.last_sequence() {
+        if sequence > done.sequences.last() {
             return Ok(Some(sequence));
         }
         let copy = self.stream.copy_to_end(sequence).await?;
