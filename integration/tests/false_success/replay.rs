@@ -256,3 +256,23 @@ async fn workers_and_webhooks_ignore_copies_with_the_original_ids() -> Result<()
     })
     .await
 }
+
+mod long {
+    use super::*;
+
+    /// On a slow machine, counting the deleted rows among so many messages times out.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_last_row_before_many_copies_counts_as_deleted() -> Result<()> {
+        let mut rig = newest().await?;
+        rig.up().await?;
+        let rows = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type)
+            SELECT 'order', n::text, 'paid' FROM generate_series(1, 25000) n";
+        sql_on(&rig, rows).await?;
+        rig.settle(LIMIT).await?;
+        reports(&rig, "--since 1h --from table --yes", 0, json!({ "published": 25_000, "partial": false })).await?;
+        sql_on(&rig, "DELETE FROM outbox WHERE seq = 25000").await?;
+        reports(&rig, "--since 1h --from table --yes", 3, json!({ "published": 24_999, "rows_removed": true }))
+            .await
+            .map(drop)
+    }
+}

@@ -19,7 +19,7 @@ use waljet_event::{Lsn, OrderingKey, Timestamp, headers, kept_copy_key, pasted, 
 use waljet_fault::Fault;
 
 use crate::delivery::transaction::{Assembler, AssemblerStep};
-use crate::{ChangeSource, Frame, IdDigest, MessageOptions, OutboundMessage, RefusedEvent};
+use crate::{ChangeSource, Frame, IdDigest, IdSet, MessageOptions, OutboundMessage, RefusedEvent};
 
 /// Which events to publish. The default selects all.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,7 +119,7 @@ pub enum PublishedEvents {
     /// All events of the source.
     All,
     /// Only the events with these ids.
-    Only(HashSet<IdDigest>),
+    Only(IdSet),
 }
 
 impl Republish {

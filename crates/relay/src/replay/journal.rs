@@ -7,7 +7,6 @@
 //!
 //! `JournalSnapshot::find` locates the range, which is then counted, and finally read as the replay's source.
 
-use std::collections::HashSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +23,7 @@ use waljet_pipeline::journal::{
     EntryOrigin, Head, Journal, JournalEntry, JournalReader, JournaledStream, OutboxRows, StreamState,
 };
 use waljet_pipeline::locate::{Bound, EventSample, Locator, Rank};
-use waljet_pipeline::{IdDigest, ReplaySelection, Survey};
+use waljet_pipeline::{ReplaySelection, Survey};
 use waljet_postgres::JournalTable;
 
 use super::ReplayRequest;
@@ -37,6 +36,8 @@ use crate::{RelayOptions, checkpoint};
 
 /// How many sequences before a range are read from the stream, to find an event that shows that none is missing.
 const LOOKBACK_SEQUENCES: u64 = 4096;
+/// Reading more messages than this from the stream takes longer than waiting for the relay's next checkpoint.
+const MAX_UNJOURNALED_READS: u64 = 20_000;
 
 /// What a replay leaves out, apart from events whose rows were deleted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -247,6 +248,23 @@ impl JournalSnapshot {
         Ok(())
     }
 
+    /// Looks up the rows of the requested events at `sequences`, until one is missing. `None` if an event is unknown.
+    async fn have_rows(
+        &self,
+        relay: &RelayOptions,
+        request: &ReplayRequest,
+        sequences: RangeInclusive<u64>,
+    ) -> Result<Option<bool>, Fault> {
+        let (mut reader, selection, mut tables) = (self.reader(&sequences), request.filters(), Tables::new(relay));
+        while let Some(mut entries) = reader.next_entries().await? {
+            entries.retain(|entry| selection.may_include(&entry.id, entry.commit_time));
+            if tables.exist(&entries).await?.contains(&false) {
+                return Ok(Some(false));
+            }
+        }
+        Ok((reader.unknown() == 0).then_some(true))
+    }
+
     fn reader(&self, sequences: &RangeInclusive<u64>) -> JournalReader<'_> {
         let stream = self.stream.as_ref().map(|(stream, _)| stream as &dyn JournaledStream);
         JournalReader::new(&self.journal, stream, sequences.clone())
@@ -291,12 +309,12 @@ impl Range {
         Ok(Count { gone: Some(gone), omitted: self.omitted(config, &reader).await?, ..count })
     }
 
-    /// Removes the ids of this range's events from `ids`.
-    pub(super) async fn remove_ids(&self, ids: &mut HashSet<IdDigest>) -> Result<(), Fault> {
+    /// Passes the ids of this range's events to `take`.
+    pub(super) async fn read_ids(&self, mut take: impl FnMut(&str)) -> Result<(), Fault> {
         let mut reader = self.reader();
         while let Some(entries) = reader.next_entries().await? {
             for entry in entries {
-                ids.remove(&IdDigest::of(&entry.id));
+                take(&entry.id);
             }
         }
         Ok(())
@@ -379,23 +397,30 @@ impl Count {
     }
 }
 
-/// Returns whether the journal shows that each event of a request by time, at some sequences, still has its row.
+/// Returns whether each event of a request by time, at some sequences, still has its row. `None` if the journal cannot
+/// tell.
 pub(super) async fn have_rows(
     relay: &RelayOptions,
     request: &ReplayRequest,
     sequences: RangeInclusive<u64>,
-) -> Result<bool, Fault> {
+) -> Result<Option<bool>, Fault> {
     let Some(snapshot) = JournalSnapshot::open(relay).await?.filter(JournalSnapshot::includes_stream) else {
-        return Ok(false);
+        return Ok(None);
     };
-    let (mut reader, selection, mut tables) = (snapshot.reader(&sequences), request.filters(), Tables::new(relay));
-    while let Some(mut entries) = reader.next_entries().await? {
-        entries.retain(|entry| selection.may_include(&entry.id, entry.commit_time));
-        if tables.exist(&entries).await?.contains(&false) {
-            return Ok(false);
-        }
+    let ((first, mut last), journal_end) = (sequences.into_inner(), snapshot.head.end);
+    let journaled = snapshot.have_rows(relay, request, first..=last.min(journal_end)).await?;
+    if journaled != Some(true) {
+        return Ok(journaled);
     }
-    Ok(reader.unknown() == 0)
+    // Many messages after the journal's end are usually the copies of an earlier replay. They need not be read if a new
+    // checkpoint shows where the events end.
+    if last > journal_end + MAX_UNJOURNALED_READS
+        && let (Some(checkpoint), true) = CommitPoint::now(relay).await?.wait(relay).await?
+        && let Some(mark) = checkpoint.stream.filter(|mark| mark.created == snapshot.head.created)
+    {
+        last = last.min(mark.last_sequence);
+    }
+    snapshot.have_rows(relay, request, first.max(journal_end + 1)..=last).await
 }
 
 /// Counts the periods without a slot that lie within the times of a request, for a replay from the table or the WAL.

@@ -4,12 +4,9 @@
 //! the journal (PostgreSQL's index of published events) prove that an event was published, so an event that has expired
 //! from both is not copied either.
 
-use std::collections::HashSet;
-
-use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_job::Reporter;
-use waljet_pipeline::{IdDigest, OutboundMessage, PublishedEvents};
+use waljet_pipeline::{IdDigest, IdSet, PublishedEvents, Survey};
 use waljet_stream::reader::Detail;
 
 use super::journal::JournalSnapshot;
@@ -17,20 +14,6 @@ use super::{Found, From, ReplayRequest, removed};
 use crate::RelayOptions;
 use crate::commit_point::CommitPoint;
 use crate::journal::kept_events;
-
-/// An event of the range, which may not have been published.
-pub(super) struct CandidateEvent {
-    pub(super) id: IdDigest,
-    commit: (Lsn, Timestamp),
-    bytes: u64,
-}
-
-impl CandidateEvent {
-    pub(super) fn of(message: &OutboundMessage) -> Self {
-        let commit = (message.position.commit_lsn, message.commit_time);
-        Self { id: IdDigest::of(&message.id), commit, bytes: message.payload.len() as u64 }
-    }
-}
 
 /// Returns the events that may be copied, and corrects the counts in `found`.
 pub(super) async fn restrict(
@@ -41,48 +24,63 @@ pub(super) async fn restrict(
     if found.source() == From::Journal {
         return Ok(PublishedEvents::All);
     }
-    let mut events = std::mem::take(&mut found.candidates);
-    let mut unpublished: HashSet<IdDigest> = events.iter().map(|event| event.id).collect();
-    remove_published(relay, &found.request, &mut unpublished, reporter).await?;
-    let selected = events.len();
-    events.retain(|event| !unpublished.contains(&event.id));
-    found.unpublished = (selected - events.len()) as u64;
-    found.survey.events = events.len() as u64;
-    if found.source() == From::Wal {
-        found.survey.bytes = events.iter().map(|event| event.bytes).sum();
-        found.survey.first = events.first().map(|event| event.commit);
-        found.survey.last = events.last().map(|event| event.commit);
+    let mut search = Search { candidates: std::mem::take(&mut found.candidates), published: IdSet::default() };
+    search.run(relay, &found.request, reporter).await?;
+    let Search { candidates, published } = search;
+    found.unpublished = candidates.iter().filter(|id| !published.contains(id)).count() as u64;
+    found.survey.events = published.len() as u64;
+    if found.unpublished > 0 {
+        // The size and the bounds include the unpublished events.
+        found.survey = Survey { bytes: 0, first: None, last: None, ..found.survey };
+        found.has_size = false;
     }
-    Ok(PublishedEvents::Only(events.iter().map(|event| event.id).collect()))
+    Ok(PublishedEvents::Only(published))
 }
 
-/// Removes the ids that the journal or the stream has. A running relay first gets some time to catch up.
-async fn remove_published(
-    relay: &RelayOptions,
-    request: &ReplayRequest,
-    ids: &mut HashSet<IdDigest>,
-    reporter: &dyn Reporter,
-) -> Result<(), Fault> {
-    if ids.is_empty() {
-        return Ok(());
-    }
-    if let Some(journal) = JournalSnapshot::open(relay).await? {
-        // Search the whole journal, not only the request's range: a row's time says little about when it was published.
-        let everything = ReplayRequest { from_lsn: None, to_lsn: None, since: None, until: None, ..request.clone() };
-        let includes_stream = journal.includes_stream();
-        Box::pin(journal.find(relay, &everything, reporter)).await?.remove_ids(ids).await?;
-        if includes_stream || ids.is_empty() {
+/// Finds out which events of a range are published.
+struct Search {
+    candidates: IdSet,
+    published: IdSet,
+}
+
+impl Search {
+    /// Looks for the candidates in the journal and the stream. A running relay first gets some time to catch up.
+    async fn run(
+        &mut self,
+        relay: &RelayOptions,
+        request: &ReplayRequest,
+        reporter: &dyn Reporter,
+    ) -> Result<(), Fault> {
+        if self.candidates.is_empty() {
             return Ok(());
         }
-    } else {
-        CommitPoint::now(relay).await?.wait(relay).await?;
+        if let Some(journal) = JournalSnapshot::open(relay).await? {
+            // Search the whole journal: a row's time says little about when it was published.
+            let everything =
+                ReplayRequest { from_lsn: None, to_lsn: None, since: None, until: None, ..request.clone() };
+            let includes_stream = journal.includes_stream();
+            Box::pin(journal.find(relay, &everything, reporter)).await?.read_ids(|id| self.note(id)).await?;
+            if includes_stream || self.published.len() == self.candidates.len() {
+                return Ok(());
+            }
+        } else {
+            CommitPoint::now(relay).await?.wait(relay).await?;
+        }
+        let stream = kept_events(relay, &waljet_jetstream::connect(&relay.nats).await?, 0).await?;
+        let mut records = stream.records(stream.bounds.sequences(), Detail::Ids);
+        while let Some(message) = records.next_message().await? {
+            if let Some(entry) = removed::entry(&message) {
+                self.note(&entry.id);
+            }
+        }
+        Ok(())
     }
-    let stream = kept_events(relay, &waljet_jetstream::connect(&relay.nats).await?, 0).await?;
-    let mut records = stream.records(stream.bounds.sequences(), Detail::Ids);
-    while let Some(message) = records.next_message().await? {
-        if let Some(entry) = removed::entry(&message) {
-            ids.remove(&IdDigest::of(&entry.id));
+
+    /// Notes a published event. Each id is added only once, so that the length of the set is exact.
+    fn note(&mut self, id: &str) {
+        let id = IdDigest::of(id);
+        if self.candidates.contains(&id) && !self.published.contains(&id) {
+            self.published.insert(id);
         }
     }
-    Ok(())
 }

@@ -38,6 +38,8 @@ struct Tally {
     without_row: u64,
     /// Whether `without_row` may have events that the request does not select.
     is_upper_bound: bool,
+    /// Whether the journal has shown that a requested event has no row.
+    lacks_row: bool,
 }
 
 /// Returns the requested events that have no row, and whether the comparison was complete. `rows` is the number of rows
@@ -48,7 +50,8 @@ pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: 
     // `None` after a failure or a timeout. Neither prevents the replay, but the tally is then only partial.
     let is_complete = timeout(limit, Box::pin(tally.compare(config, request, rows))).await.ok().and_then(Result::ok);
     let is_exact = is_complete.is_some() && !tally.is_upper_bound;
-    let removed = (tally.without_row > 0).then_some(Removed { events: is_exact.then_some(tally.without_row) });
+    let has_removed = tally.without_row > 0 || tally.lacks_row && is_complete.is_none();
+    let removed = has_removed.then_some(Removed { events: is_exact.then_some(tally.without_row) });
     (removed, is_complete == Some(true))
 }
 
@@ -75,10 +78,15 @@ impl Tally {
         let mut unseen_sequences = end.saturating_sub(begin.sequence);
         // Shortcut: if the range has as many sequences as the table has rows in it, assume that no row is missing. If it
         // has more, they may be copies or the messages of others, which the journal tells from events without NATS.
-        if !lacks_beginning && !request.is_strict {
-            let in_journal = Box::pin(have_rows(config, request, begin.sequence..=end - 1));
-            if unseen_sequences == rows || unseen_sequences > rows && in_journal.await.unwrap_or(false) {
+        if !lacks_beginning && !request.is_strict && unseen_sequences >= rows {
+            if unseen_sequences == rows {
                 return Ok(true);
+            }
+            match Box::pin(have_rows(config, request, begin.sequence..=end - 1)).await {
+                Ok(Some(true)) => return Ok(true),
+                // The count below may time out before it gets to this event. The journal does not know its aggregate.
+                Ok(Some(false)) => self.lacks_row = request.aggregates.is_empty(),
+                Ok(None) | Err(_) => {}
             }
         }
         let (mut records, selection) = (stream.records(begin.sequence..end, Detail::Headers), request.filters());

@@ -9,12 +9,11 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, halt};
 use waljet_pipeline::locate::Bound;
-use waljet_pipeline::{ReplaySelection, Survey, SurveyedEvent, survey};
+use waljet_pipeline::{IdDigest, IdSet, ReplaySelection, Survey, SurveyedEvent, survey};
 use waljet_postgres::error::REPLAY_WINDOW;
 use waljet_postgres::{ReplayRows, TableSource, server_time};
 
 use super::journal::JournalSnapshot;
-use super::published::CandidateEvent;
 use super::wal::SlotCoverage;
 use super::{CopyIds, Events, Found, From, Removed, ReplayRequest, replay_tables, wal};
 use crate::RelayOptions;
@@ -129,13 +128,13 @@ impl SourceSearch<'_> {
         })
     }
 
-    /// Reads the selected rows. Passes their events to `take`, and returns the number of rows that can never be published.
-    pub(super) async fn read_table(self, mut take: impl FnMut(CandidateEvent)) -> Result<u64, Fault> {
+    /// Reads the selected rows. Adds the ids of their events to `ids`, and returns the number of rows that can never be published.
+    pub(super) async fn read_table(self, ids: &mut IdSet) -> Result<u64, Fault> {
         let (mut source, _) = TableSource::replay(&self.rows()?).await?;
         let selection = ReplaySelection { to: source.end(), ..ReplaySelection::default() };
         let each = |found: SurveyedEvent<'_>| {
             if let SurveyedEvent::Event(message) = found {
-                take(CandidateEvent::of(message));
+                ids.insert(IdDigest::of(&message.id));
             }
         };
         let counts = Box::pin(survey(&mut source, self.config.message_options(), &selection, each, |_| {})).await?;
@@ -147,9 +146,8 @@ impl SourceSearch<'_> {
         // A copy may keep its original id only if the relay is known to have published the event. So in that case, read
         // the selected events in advance: `published::restrict` later drops the unpublished ones from these
         // `candidates`. `refused` counts the rows that can never be published.
-        let mut candidates = Vec::new();
-        let refused =
-            if self.ids == CopyIds::Original { self.read_table(|event| candidates.push(event)).await? } else { 0 };
+        let mut candidates = IdSet::default();
+        let refused = if self.ids == CopyIds::Original { self.read_table(&mut candidates).await? } else { 0 };
         let rows = self.rows()?;
         let (source, events) = TableSource::replay(&rows).await?;
         // Pin the upper bound to the present, so that a resumed run excludes later commits too. A request by id needs

@@ -13,7 +13,6 @@ use waljet_pipeline::{IdDigest, IdSet, ReplaySelection, SurveyedEvent, survey};
 use waljet_postgres::error::{COLUMN_MISSING, PRIVILEGE, REPLAY_WINDOW};
 use waljet_postgres::{ReplaySource, SourceOptions, end_of_wal, identify, slot, timeline_start};
 
-use super::published::CandidateEvent;
 use super::{CopyIds, Events, Found, From, ReplayRequest, SourceSearch, seek};
 use crate::error::REPLAY;
 use crate::{Call, RelayOptions};
@@ -80,14 +79,14 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
         };
         // This source counts, and then stays open to retain the WAL for the one that publishes.
         let mut kept = Box::new(ReplaySource::new(config.source.clone(), from, to));
-        let mut candidates = Vec::new();
+        let mut candidates = IdSet::default();
         let each = |found: SurveyedEvent<'_>| {
             let SurveyedEvent::Event(message) = found else { return };
             if !rows.is_empty() {
                 in_wal.insert(IdDigest::of(&message.id));
             }
             if ids == CopyIds::Original {
-                candidates.push(CandidateEvent::of(message));
+                candidates.insert(IdDigest::of(&message.id));
             }
         };
         let survey = survey(&mut *kept, config.message_options(), &selection, each, show).await?;
@@ -175,7 +174,7 @@ async fn ids_in_table(search: SourceSearch<'_>) -> Result<Option<IdSet>, Fault> 
         return Ok(None);
     }
     let mut ids = IdSet::default();
-    match search.read_table(|event| ids.insert(event.id)).await {
+    match search.read_table(&mut ids).await {
         Ok(_) => Ok(Some(ids)),
         Err(fault) if fault.code == COLUMN_MISSING || fault.code == PRIVILEGE => Ok(None),
         Err(fault) => Err(fault),
