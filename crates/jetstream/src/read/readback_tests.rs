@@ -11,12 +11,12 @@ use waljet_pipeline::read_back::{
     HeaderReader, MAX_REORDERING, ReadBackScope, find_after, find_dead_letters, find_recent, read_back, read_copies,
 };
 use waljet_pipeline::testing::letter_search;
-use waljet_pipeline::{IdDigest, LowWatermark, Missing, ReadBack, StoredEvent, StoredIds};
+use waljet_pipeline::{IdDigest, LowWatermark, Missing, ReadBack, StoredIds};
 use waljet_testbed::{Nats, NatsOptions as ServerOptions, Pair};
 
 use super::removed::read_retained_range;
 use super::scan::HeaderScan;
-use super::tail::{info_and_tail, info_and_tail_since};
+use super::tail::info_and_tail;
 use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions, StreamOptions};
 
@@ -127,17 +127,15 @@ async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn the_search_for_the_tail_behind_copies_reads_no_event_before_the_known_one() {
-    let server = ServerFixture::with(1..=2000).await;
-    server.publish(2001..=2700, Some(headers::REPLAY)).await;
-    let event = |sequence| StoredEvent { sequence, position: position(sequence) };
-    let search = async |known| info_and_tail_since(&server.api, STREAM, &SPACE.into(), Some(known)).await.unwrap().1;
-
-    let tail = search(event(1990)).await;
-    assert_eq!(tail.event(), Some(event(2000)));
-    assert!(tail.messages_read < 1000, "{} messages were read", tail.messages_read);
-    // After a loss, a copy can have the sequence of the known event.
-    assert_eq!(search(event(2300)).await.event(), Some(event(2000)));
+async fn the_search_for_the_tail_behind_many_copies_reads_few_of_the_events() {
+    let server = ServerFixture::with([]).await;
+    // The server drops messages if too many are waiting to be stored.
+    for first in (0..32_000).step_by(1000) {
+        server.publish(first + 1..=first + 1000, (first >= 21_000).then_some(headers::REPLAY)).await;
+    }
+    let (_, tail) = info_and_tail(&server.api, STREAM, &SPACE.into()).await.unwrap();
+    assert_eq!((tail.sequence, tail.position), (21_000, Some(position(21_000))));
+    assert!(tail.messages_read < 11_000 + 10_000, "{} messages were read", tail.messages_read);
 }
 
 #[tokio::test]

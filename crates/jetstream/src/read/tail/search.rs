@@ -26,6 +26,8 @@ use crate::read::scan::HeaderScan;
 const FIRST_STEP: u64 = 128;
 /// The factor by which the steps of an unlimited search grow.
 const STEP_FACTOR: u64 = 4;
+/// The steps stop growing once they have this many messages, because most of the last step is read in vain.
+const FULL_STEP: u64 = 8192;
 /// How many messages past the end of a step a consumer may deliver.
 const PREFETCH: u64 = 1024;
 /// The maximum number of limited steps. It is reached only if most messages are on other subjects.
@@ -180,10 +182,9 @@ pub(super) async fn search(
     let mut end = last + 1;
     let mut step = FIRST_STEP;
     // Each step reads `low..end`. Down to `floor`, where events of the relay are known to exist, the steps grow
-    // exponentially and without limit. Below `floor`, they are charged to the budget.
+    // exponentially and have no budget. Below `floor`, they are charged to the budget.
     while end > first && found.tail.position.is_none() {
-        let known_sequence = known.map(|known| known.sequence).filter(|sequence| *sequence < end);
-        let floor = known_sequence.unwrap_or(if found.has_relay_message { first } else { end });
+        let floor = if found.has_relay_message { first } else { known.map_or(end, |known| known.sequence) };
         let is_charged = floor >= end;
         let low = if is_charged {
             let Some(length) = budget.reserve_step(found.messages) else { break };
@@ -193,11 +194,14 @@ pub(super) async fn search(
         };
         let messages_before = scan.messages();
         found.read(&mut scan, low, end - 1).await?;
+        let received = scan.messages() - messages_before;
         if is_charged {
-            budget.charge_received(scan.messages() - messages_before);
+            budget.charge_received(received);
         }
         end = low;
-        step = step.saturating_mul(STEP_FACTOR);
+        if received < FULL_STEP {
+            step = step.saturating_mul(STEP_FACTOR);
+        }
     }
     let TailSearch { mut tail, has_relay_message, newest, oldest_time, mut ids, .. } = found;
     if tail.position.is_none() && !has_relay_message {
