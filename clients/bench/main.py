@@ -9,6 +9,7 @@ import expiry
 import growth
 import handover
 import idle
+import inputs
 import limits
 import restart
 import scaling
@@ -29,6 +30,7 @@ PARTS = {
     "idle": idle.measure,
     "traffic": traffic.compare,
     "scaling": scaling.compare,
+    "inputs": inputs.compare,
     "open-transaction": snapshot.measure,
     "growth": growth.check,
     "serve": deployment.measure,

@@ -1,0 +1,79 @@
+"""Each adapter on unusual inputs, at two sizes: the time from the commit of the events until their last effect.
+
+The workers are those of the conformance suite, and Rust's is not optimized. So compare only the rows of one adapter.
+"""
+
+import argparse
+import time
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+
+from rig.consumer import Consumer, Event
+from rig.process import Process, free_port, listens, wait_for
+from rig.programs import Program, registered
+from rig.service import Service, Setup, running
+
+from report import is_chosen, progress, table
+from stage import HERE
+
+WARM_UP_EVENTS = 100
+
+
+@dataclass(frozen=True)
+class Input:
+    name: str
+    # The large size has ten times as many.
+    events: int
+    aggregates: int = 1000
+    payload: int = 200
+    is_far: bool = False
+
+
+INPUTS = [
+    Input("usual", 500),
+    Input("100 KB payloads", 50, payload=100_000),
+    Input("one busy aggregate", 100, aggregates=1),
+    Input("5 ms from the worker to each server", 200, is_far=True),
+]
+
+
+def delayed(service: Service, url: str, port: int, cleanup: ExitStack) -> str:
+    """Returns the URL of a proxy for the server at this port."""
+    own = free_port()
+    proxy = Process(service.folder / f"delay-{own}", [HERE / "go/delay/delay", str(own), str(port), "5ms"])
+    cleanup.callback(proxy.kill)
+    proxy.wait_until("to listen", lambda: listens(own))
+    return url.replace(f":{port}", f":{own}")
+
+
+def seconds(consumer: Consumer, kind: Input, events: int) -> float:
+    note, total = "x" * kind.payload, len(consumer.published) + events
+    consumer.publish(*(Event(f"a-{n % kind.aggregates}", {"note": note}) for n in range(events)))
+    began, query = time.monotonic(), "SELECT 1 FROM effect WHERE consumer = %s HAVING count(*) >= %s"
+    wait_for(f"{total} effects", lambda: consumer.service.sql(query, [consumer.name, total]), 900)
+    return time.monotonic() - began
+
+
+def cells(service: Service, program: Program, kind: Input) -> list[str]:
+    with ExitStack() as cleanup:
+        consumer, variables = cleanup.enter_context(closing(Consumer(service, "bench"))), {}
+        if kind.is_far:
+            database, nats = service.url_for_workers(pooler=False), service.nats.url
+            variables["DATABASE_URL"] = delayed(service, database, service.postgres.port, cleanup)
+            variables["NATS_URL"] = delayed(service, nats, int(nats.rpartition(":")[2]), cleanup)
+        consumer.start(program, kinds=["plain*"], concurrency=16, variables=variables)
+        seconds(consumer, INPUTS[0], WARM_UP_EVENTS)
+        small, large = (seconds(consumer, kind, events) for events in (kind.events, 10 * kind.events))
+        assert consumer.faults(consumer.published) == {}
+    return [str(10 * kind.events), f"{10 * kind.events / large:,.0f}", f"{large / small:.1f}"]
+
+
+def compare(options: argparse.Namespace) -> None:
+    rows = []
+    with running(Setup(durable=True)) as service:
+        for name, program in registered().items():
+            if is_chosen(name, options.contestant):
+                progress(f"{name}: {program.obstacle() or 'all inputs'}")
+                if not program.obstacle():
+                    rows += [[name, kind.name, *cells(service, program, kind)] for kind in INPUTS]
+    table(["adapter", "input", "events", "effects a second", "time for ten times the events"], rows)
