@@ -32,13 +32,14 @@ use waljet_fault::{Fault, hint};
 use waljet_jetstream::{ModeChoice, SeekResult, SeekTarget};
 use waljet_job::{Job, Reporter, Shutdown, halt};
 use waljet_pipeline::{
-    Columns, EventPositions, IdSet, NoCheckpoints, OutboxTable, PublishedEvents, ReplaySelection, Republish, Survey,
+    Columns, EventPositions, NoCheckpoints, OutboxTable, PublishedEvents, ReplaySelection, Republish, Survey,
 };
 use waljet_postgres::error::COLUMN_MISSING;
 use waljet_postgres::{HeldReplayLock, ReplaySource, ReplayTable, TableName, TableSource};
 
 pub use self::journal::Omitted;
 use self::journal::Range;
+use self::published::Candidates;
 pub(crate) use self::removed::Removed;
 pub use self::request::{CopyIds, From, ReplayRequest};
 use self::request::{checked_run, new_run};
@@ -90,8 +91,8 @@ pub struct Found {
     pub precedes_stream: bool,
     /// The events that cannot keep their ids, because the relay is not known to have published them.
     pub unpublished: u64,
-    /// The ids of the events in the WAL or the table, if the copies keep them.
-    candidates: IdSet,
+    /// The events of the WAL or the table, if the copies keep their original ids.
+    candidates: Candidates,
     /// Whether the slot's WAL reaches back to the beginning of the range.
     coverage: SlotCoverage,
 }
@@ -130,7 +131,7 @@ impl Found {
             omitted,
             precedes_stream: false,
             unpublished: 0,
-            candidates: IdSet::default(),
+            candidates: Candidates::default(),
             coverage: SlotCoverage::Complete,
         }
     }

@@ -108,6 +108,18 @@ async fn the_copies_of_an_earlier_replay_neither_hide_deleted_rows_nor_count_as_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_event_that_only_the_journal_still_knows_counts_as_deleted() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=4).await?;
+    rig.settle(LIMIT).await?;
+    stop_relay(&mut rig).await?;
+    sql_on(&rig, "DELETE FROM outbox WHERE seq = 2").await?;
+    broker(&rig).await?.get_stream(STREAM).await?.delete_message(2).await?;
+    reports(&rig, "--since 1h --from table --yes", 3, json!({ "published": 3, "rows_removed": true })).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_strict_replay_fails_for_a_period_without_a_slot() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;

@@ -10,8 +10,10 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use serde::Serialize;
+use tokio::time::timeout;
 use tracing::error;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
@@ -38,6 +40,8 @@ use crate::{RelayOptions, checkpoint};
 const LOOKBACK_SEQUENCES: u64 = 4096;
 /// Reading more messages than this from the stream takes longer than waiting for the relay's next checkpoint.
 const MAX_UNJOURNALED_READS: u64 = 20_000;
+/// How long to wait for that checkpoint. A stalled relay must not use up the time for the whole comparison.
+const CHECKPOINT_WAIT: Duration = Duration::from_secs(2);
 
 /// What a replay leaves out, apart from events whose rows were deleted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -415,7 +419,8 @@ pub(super) async fn have_rows(
     // Many messages after the journal's end are usually the copies of an earlier replay. They need not be read if a new
     // checkpoint shows where the events end.
     if last > journal_end + MAX_UNJOURNALED_READS
-        && let (Some(checkpoint), true) = CommitPoint::now(relay).await?.wait(relay).await?
+        && let Ok(Ok((Some(checkpoint), true))) =
+            timeout(CHECKPOINT_WAIT, CommitPoint::now(relay).await?.wait(relay)).await
         && let Some(mark) = checkpoint.stream.filter(|mark| mark.created == snapshot.head.created)
     {
         last = last.min(mark.last_sequence);

@@ -6,7 +6,7 @@
 
 use waljet_fault::Fault;
 use waljet_job::Reporter;
-use waljet_pipeline::{IdDigest, IdSet, PublishedEvents, Survey};
+use waljet_pipeline::{IdDigest, IdSet, OutboundMessage, PublishedEvents, Survey};
 use waljet_stream::reader::Detail;
 
 use super::journal::JournalSnapshot;
@@ -14,6 +14,21 @@ use super::{Found, From, ReplayRequest, removed};
 use crate::RelayOptions;
 use crate::commit_point::CommitPoint;
 use crate::journal::kept_events;
+
+/// The events of a range, which may not have been published.
+#[derive(Default)]
+pub(super) struct Candidates {
+    pub(super) ids: IdSet,
+    /// It exceeds the number of ids if events share an id.
+    events: u64,
+}
+
+impl Candidates {
+    pub(super) fn add(&mut self, message: &OutboundMessage) {
+        self.ids.insert(IdDigest::of(&message.id));
+        self.events += 1;
+    }
+}
 
 /// Returns the events that may be copied, and corrects the counts in `found`.
 pub(super) async fn restrict(
@@ -24,11 +39,12 @@ pub(super) async fn restrict(
     if found.source() == From::Journal {
         return Ok(PublishedEvents::All);
     }
-    let mut search = Search { candidates: std::mem::take(&mut found.candidates), published: IdSet::default() };
+    let Candidates { ids, events } = std::mem::take(&mut found.candidates);
+    let mut search = Search { candidates: ids, published: IdSet::default() };
     search.run(relay, &found.request, reporter).await?;
     let Search { candidates, published } = search;
     found.unpublished = candidates.iter().filter(|id| !published.contains(id)).count() as u64;
-    found.survey.events = published.len() as u64;
+    found.survey.events = events - found.unpublished;
     if found.unpublished > 0 {
         // The size and the bounds include the unpublished events.
         found.survey = Survey { bytes: 0, first: None, last: None, ..found.survey };

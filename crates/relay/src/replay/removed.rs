@@ -49,8 +49,8 @@ pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: 
     let limit = if request.is_strict { Duration::MAX } else { COMPARISON_TIMEOUT };
     // `None` after a failure or a timeout. Neither prevents the replay, but the tally is then only partial.
     let is_complete = timeout(limit, Box::pin(tally.compare(config, request, rows))).await.ok().and_then(Result::ok);
-    let is_exact = is_complete.is_some() && !tally.is_upper_bound;
-    let has_removed = tally.without_row > 0 || tally.lacks_row && is_complete.is_none();
+    let is_exact = is_complete.is_some() && !tally.is_upper_bound && tally.without_row > 0;
+    let has_removed = tally.without_row > 0 || tally.lacks_row && is_complete != Some(true);
     let removed = has_removed.then_some(Removed { events: is_exact.then_some(tally.without_row) });
     (removed, is_complete == Some(true))
 }
@@ -84,7 +84,7 @@ impl Tally {
             }
             match Box::pin(have_rows(config, request, begin.sequence..=end - 1)).await {
                 Ok(Some(true)) => return Ok(true),
-                // The count below may time out before it gets to this event. The journal does not know its aggregate.
+                // The count below may time out, or the stream may lack this event. Its aggregate is unknown.
                 Ok(Some(false)) => self.lacks_row = request.aggregates.is_empty(),
                 Ok(None) | Err(_) => {}
             }

@@ -9,11 +9,12 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, halt};
 use waljet_pipeline::locate::Bound;
-use waljet_pipeline::{IdDigest, IdSet, ReplaySelection, Survey, SurveyedEvent, survey};
+use waljet_pipeline::{ReplaySelection, Survey, SurveyedEvent, survey};
 use waljet_postgres::error::REPLAY_WINDOW;
 use waljet_postgres::{ReplayRows, TableSource, server_time};
 
 use super::journal::JournalSnapshot;
+use super::published::Candidates;
 use super::wal::SlotCoverage;
 use super::{CopyIds, Events, Found, From, Removed, ReplayRequest, replay_tables, wal};
 use crate::RelayOptions;
@@ -128,13 +129,13 @@ impl SourceSearch<'_> {
         })
     }
 
-    /// Reads the selected rows. Adds the ids of their events to `ids`, and returns the number of rows that can never be published.
-    pub(super) async fn read_table(self, ids: &mut IdSet) -> Result<u64, Fault> {
+    /// Reads the selected rows. Adds their events to `events`, and returns the number of rows that can never be published.
+    pub(super) async fn read_table(self, events: &mut Candidates) -> Result<u64, Fault> {
         let (mut source, _) = TableSource::replay(&self.rows()?).await?;
         let selection = ReplaySelection { to: source.end(), ..ReplaySelection::default() };
         let each = |found: SurveyedEvent<'_>| {
             if let SurveyedEvent::Event(message) = found {
-                ids.insert(IdDigest::of(&message.id));
+                events.add(message);
             }
         };
         let counts = Box::pin(survey(&mut source, self.config.message_options(), &selection, each, |_| {})).await?;
@@ -146,7 +147,7 @@ impl SourceSearch<'_> {
         // A copy may keep its original id only if the relay is known to have published the event. So in that case, read
         // the selected events in advance: `published::restrict` later drops the unpublished ones from these
         // `candidates`. `refused` counts the rows that can never be published.
-        let mut candidates = IdSet::default();
+        let mut candidates = Candidates::default();
         let refused = if self.ids == CopyIds::Original { self.read_table(&mut candidates).await? } else { 0 };
         let rows = self.rows()?;
         let (source, events) = TableSource::replay(&rows).await?;

@@ -13,6 +13,7 @@ use waljet_pipeline::{IdDigest, IdSet, ReplaySelection, SurveyedEvent, survey};
 use waljet_postgres::error::{COLUMN_MISSING, PRIVILEGE, REPLAY_WINDOW};
 use waljet_postgres::{ReplaySource, SourceOptions, end_of_wal, identify, slot, timeline_start};
 
+use super::published::Candidates;
 use super::{CopyIds, Events, Found, From, ReplayRequest, SourceSearch, seek};
 use crate::error::REPLAY;
 use crate::{Call, RelayOptions};
@@ -79,14 +80,14 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
         };
         // This source counts, and then stays open to retain the WAL for the one that publishes.
         let mut kept = Box::new(ReplaySource::new(config.source.clone(), from, to));
-        let mut candidates = IdSet::default();
+        let mut candidates = Candidates::default();
         let each = |found: SurveyedEvent<'_>| {
             let SurveyedEvent::Event(message) = found else { return };
             if !rows.is_empty() {
                 in_wal.insert(IdDigest::of(&message.id));
             }
             if ids == CopyIds::Original {
-                candidates.insert(IdDigest::of(&message.id));
+                candidates.add(message);
             }
         };
         let survey = survey(&mut *kept, config.message_options(), &selection, each, show).await?;
@@ -173,9 +174,9 @@ async fn ids_in_table(search: SourceSearch<'_>) -> Result<Option<IdSet>, Fault> 
     if search.relay.outbox.tables.is_empty() {
         return Ok(None);
     }
-    let mut ids = IdSet::default();
-    match search.read_table(&mut ids).await {
-        Ok(_) => Ok(Some(ids)),
+    let mut rows = Candidates::default();
+    match search.read_table(&mut rows).await {
+        Ok(_) => Ok(Some(rows.ids)),
         Err(fault) if fault.code == COLUMN_MISSING || fault.code == PRIVILEGE => Ok(None),
         Err(fault) => Err(fault),
     }
