@@ -152,7 +152,20 @@ async fn committed(url: &str) -> Result<HashMap<String, Committed>> {
     rows.map(|row| event(row?)).try_collect().await.map_err(|error: tokio_postgres::Error| error.into())
 }
 
+/// Reads the stream, and begins again if nobody answers for the consumer. In a cluster, the first request can be faster
+/// than the news of the consumer's subscription, and on a busy machine, the consumer can expire between two requests.
 async fn stored(url: &str, name: &str) -> Result<Vec<StreamMessage>> {
+    for _ in 0..3 {
+        match read_stream(url, name).await {
+            // The client has no type for this status.
+            Err(error) if error.to_string().contains("from the stream: 503") => {}
+            read => return read,
+        }
+    }
+    read_stream(url, name).await
+}
+
+async fn read_stream(url: &str, name: &str) -> Result<Vec<StreamMessage>> {
     let client = async_nats::connect(addresses(url)).await.context("connect to NATS")?;
     let context = jetstream::new(client);
     let mut stream = context.get_stream(name).await.with_context(|| format!("read stream {name}"))?;
