@@ -45,6 +45,7 @@ mod delivery;
 pub mod diagnosis;
 pub mod error;
 mod id_digest;
+mod id_map;
 mod id_set;
 mod identity;
 pub mod journal;

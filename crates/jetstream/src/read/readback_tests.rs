@@ -171,7 +171,11 @@ async fn a_removed_message_matters_unless_an_event_before_the_position_follows_i
     let published = [(id(4), 4), (id(5), 5), (id(9), 5)].into();
     let left =
         read_retained_range(&server.client, &server.options, &StreamOptions::default(), published).await.unwrap();
-    assert_eq!((left.events, Vec::from_iter(left.lost_dead_letters)), (vec![id(5), id(6)], vec![id(9)]));
+    assert_eq!(
+        (left.events.count(), [5, 6].map(|event| left.events.places(&id(event)))),
+        (2, [Some([0; 2]), Some([1; 2])])
+    );
+    assert_eq!(Vec::from_iter(left.lost_dead_letters), [id(9)]);
     server.stream.purge().await.unwrap();
     assert_eq!(missing(7).await, Some(Missing::Everything));
 
@@ -222,7 +226,10 @@ async fn all_events_remain_until_a_purge_and_a_dead_letter_proves_nothing_about_
     let server = ServerFixture::with(1..=2).await;
     let left =
         read_retained_range(&server.client, &server.options, &StreamOptions::default(), HashMap::new()).await.unwrap();
-    assert_eq!(left.events, [id(1), id(2)]);
+    assert_eq!(
+        (left.events.count(), [1, 2].map(|event| left.events.places(&id(event)))),
+        (2, [Some([0; 2]), Some([1; 2])])
+    );
     // Only a dead letter remains, so nothing shows where the removed events were.
     server.publish([0], Some(headers::DEAD_LETTER)).await;
     server.stream.purge().sequence(3).await.unwrap();

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use waljet_fault::Fault;
 use waljet_pipeline::IdDigest;
 use waljet_pipeline::read_back::HeaderReader;
-use waljet_pipeline::restore::catch_up::RetainedRange;
+use waljet_pipeline::restore::catch_up::{RetainedEvents, RetainedRange};
 
 use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
 use crate::connect::stored::StoredHeaders;
@@ -38,7 +38,7 @@ pub fn read_retained_range<'a>(
             if info.state.num_deleted > MAX_LISTED { info.state.last_seq } else { scan.last_deleted().await? };
         let first = info.state.first_seq.max(removed + 1);
         published.retain(|_, sequence| *sequence >= first);
-        let mut events = Vec::new();
+        let mut events = RetainedEvents::default();
         let mut on_message = |message: &StoredHeaders| {
             if let Some(id) = message.id {
                 published.remove(&id);

@@ -37,7 +37,7 @@ pub use self::missing::Forecast;
 pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
 pub use self::options::{Compare, InDoubt, RecoveryOptions};
 pub use self::pass_store::PassStore;
-pub use self::rows::{KnownId, Missing, RetainedRange, RowAge, RowId, Rows};
+pub use self::rows::{KnownId, Missing, RetainedEvents, RetainedRange, RowAge, RowId, Rows};
 use crate::diagnosis::BrokerComparison;
 pub use crate::diagnosis::catch_up::{KeptSlot, Policy, ServerState, SlotPosition};
 use crate::error::CATCH_UP;

@@ -24,7 +24,7 @@ use waljet_fault::{Action, Code, Fault};
 pub use self::sink::{MAX_IN_FLIGHT, SimulatedSink};
 use crate::error::SAME_ID;
 use crate::read_back::{MAX_REORDERING, ReadLimits};
-use crate::restore::catch_up::RetainedRange;
+use crate::restore::catch_up::{RetainedEvents, RetainedRange};
 use crate::{Ack, IdDigest, Rejection, StoredEvent, StreamMark};
 
 /// The probabilities of the broker's faults.
@@ -375,14 +375,14 @@ impl Broker {
         let state = self.lock();
         let removed = state.stream.iter().rposition(|record| record.removed).map_or(0, |last| last + 1);
         let remaining = &state.stream[removed..];
-        let events = remaining.iter().filter(|record| record.position.is_some() && !record.late);
+        let mut events = RetainedEvents::default();
+        for record in remaining.iter().filter(|record| record.position.is_some() && !record.late) {
+            events.push(IdDigest::of(&record.id));
+        }
         let lost = published
             .iter()
             .filter(|(id, sequence)| *sequence > removed as u64 && !remaining.iter().any(|record| record.id == *id));
-        RetainedRange {
-            events: events.map(|record| IdDigest::of(&record.id)).collect(),
-            lost_dead_letters: lost.map(|(id, _)| IdDigest::of(id)).collect(),
-        }
+        RetainedRange { events, lost_dead_letters: lost.map(|(id, _)| IdDigest::of(id)).collect() }
     }
 
     /// Returns whether the stream contains an event.

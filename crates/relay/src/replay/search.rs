@@ -129,7 +129,7 @@ impl SourceSearch<'_> {
         })
     }
 
-    /// Reads the selected rows. Adds their events to `events`, and returns the number of rows that can never be published.
+    /// Adds the events of the selected rows to `events`, and returns the number of rows that can never be published.
     pub(super) async fn read_table(self, events: &mut Candidates) -> Result<u64, Fault> {
         let (mut source, _) = TableSource::replay(&self.rows()?).await?;
         let selection = ReplaySelection { to: source.end(), ..ReplaySelection::default() };

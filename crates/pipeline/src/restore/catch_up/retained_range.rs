@@ -24,14 +24,12 @@
 //! [`Transactions::line`] has all cases in which events remain. Where one lowers the line, more rows are compared: that
 //! cannot lose an event, but may publish a removed one again.
 
-use std::collections::HashSet;
-
 use tracing::warn;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
 use super::{RetainedRange, Rows};
-use crate::{BrokerView, IdDigest, Visible};
+use crate::{BrokerView, Visible};
 
 /// The first transaction id that PostgreSQL gives out. No row is before it.
 const FIRST_TRANSACTION: u64 = 3;
@@ -53,7 +51,7 @@ pub(super) async fn rows_that_count_as_published(
         return Ok(None);
     }
     let retained = servers.remains().await?;
-    if retained.events.is_empty() {
+    if retained.events.count() == 0 {
         return Ok(None);
     }
     let transactions = Transactions::find(servers, &retained).await?;
@@ -94,21 +92,21 @@ struct Transactions {
 impl Transactions {
     /// Reads all rows once.
     async fn find(servers: &impl Rows, retained: &RetainedRange) -> Result<Self, Fault> {
-        let (older_half, newer_half) = retained.events.split_at(retained.events.len() / 2);
-        let older_half: HashSet<IdDigest> = older_half.iter().copied().collect();
-        let newer_half: HashSet<IdDigest> = newer_half.iter().copied().collect();
+        let middle = retained.events.count() / 2;
         let mut found = Self::default();
         servers
             .transactions_of_rows(|event, transaction| {
                 let lower = |lowest: &mut Option<u64>| *lowest = Some(lowest.unwrap_or(transaction).min(transaction));
-                if retained.events.first() == Some(&event) {
-                    found.of_first_event = Some(transaction);
-                }
-                if older_half.contains(&event) {
-                    lower(&mut found.lowest_of_older_half);
-                }
-                if newer_half.contains(&event) {
-                    lower(&mut found.lowest_of_newer_half);
+                if let Some([first, last]) = retained.events.places(&event) {
+                    if first == 0 {
+                        found.of_first_event = Some(transaction);
+                    }
+                    if first < middle {
+                        lower(&mut found.lowest_of_older_half);
+                    }
+                    if last >= middle {
+                        lower(&mut found.lowest_of_newer_half);
+                    }
                 }
                 if retained.lost_dead_letters.contains(&event) {
                     lower(&mut found.lowest_of_lost_dead_letters);

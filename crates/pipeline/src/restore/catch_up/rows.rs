@@ -21,6 +21,7 @@ use waljet_fault::{Action, Fault, Hint, hint};
 use super::KeptSlot;
 use crate::diagnosis::catch_up::DatabaseHistory;
 use crate::error::{CATCH_UP_BLIND, DROP_SLOT_WARNING, PUBLICATION_MISSING, SAME_ID};
+use crate::id_map::IdMap;
 use crate::journal::{Head, TableLimits};
 use crate::{BrokerView, Checkpoint, IdDigest, IdSet, Identity, Visible};
 
@@ -61,13 +62,41 @@ pub struct KnownId {
 }
 
 /// What a stream has after the last message that it removed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct RetainedRange {
-    /// The ids of the events, in the order of the stream. Dead letters that an operator has retried are left out:
-    /// their rows may be far older.
-    pub events: Vec<IdDigest>,
+    /// The events. Dead letters that an operator has retried are left out: their rows may be far older.
+    pub events: RetainedEvents,
     /// The ids of the dead letters that were published after the last removed message, and that the stream lacks.
     pub lost_dead_letters: HashSet<IdDigest>,
+}
+
+/// The ids of events, each with its place in the order of the stream.
+#[derive(Clone, Debug, Default)]
+pub struct RetainedEvents {
+    /// The first and the last place of each id, counted from 0.
+    places: IdMap<2>,
+    count: u64,
+}
+
+impl RetainedEvents {
+    /// Adds the next event.
+    pub fn push(&mut self, id: IdDigest) {
+        let first = self.places(&id).map_or(self.count, |[first, _]| first);
+        self.places.insert(id, [first, self.count]);
+        self.count += 1;
+    }
+
+    /// Returns the number of events.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Returns the first and the last place of an id.
+    #[must_use]
+    pub fn places(&self, id: &IdDigest) -> Option<[u64; 2]> {
+        self.places.get(id)
+    }
 }
 
 /// What a row shows about its age. A value is `None` if the table has no such column.
