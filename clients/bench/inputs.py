@@ -9,12 +9,12 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
 from rig.consumer import Consumer, Event
-from rig.process import Process, free_port, listens, wait_for
+from rig.process import wait_for
 from rig.programs import Program, registered
 from rig.service import Service, Setup, running
 
 from report import is_chosen, progress, table
-from stage import HERE
+from stage import start_delay
 
 WARM_UP_EVENTS = 100
 
@@ -39,10 +39,7 @@ INPUTS = [
 
 def delayed(service: Service, url: str, port: int, cleanup: ExitStack) -> str:
     """Returns the URL of a proxy for the server at this port."""
-    own = free_port()
-    proxy = Process(service.folder / f"delay-{own}", [HERE / "go/delay/delay", str(own), str(port), "5ms"])
-    cleanup.callback(proxy.kill)
-    proxy.wait_until("to listen", lambda: listens(own))
+    _, own = start_delay(service.folder, port, "5ms", cleanup)
     return url.replace(f":{port}", f":{own}")
 
 

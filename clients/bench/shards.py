@@ -20,12 +20,12 @@ import psycopg
 from nats.js.api import AckPolicy, ConsumerConfig
 from nats.js.errors import ServiceUnavailableError
 from rig.comparison import differences
-from rig.process import LIBC, PATIENCE, Process, free_port, listens, wait_for
+from rig.process import LIBC, PATIENCE, Process, free_port, wait_for
 from rig.real import stream
 from rig.servers import Nats, Postgres, program, temporary_folder
 
 from report import progress, ratio_cells, table
-from stage import EFFECT, HERE, PUBLISH, Sample, exact_cpu_seconds
+from stage import EFFECT, HERE, PUBLISH, Sample, exact_cpu_seconds, start_delay
 
 SHARDS = (1, 2, 4)
 SERVERS = 3
@@ -159,10 +159,7 @@ class Site:
         folder, self._shrink = cleanup.enter_context(temporary_folder()), shrink
 
         def delayed(target: int) -> int:
-            port = free_port()
-            proxy = Process(folder / f"delay-{port}", [HERE / "go/delay/delay", str(port), str(target), ROUND_TRIP])
-            cleanup.callback(proxy.kill)
-            proxy.wait_until("to listen", lambda: listens(port))
+            _, port = start_delay(folder, target, ROUND_TRIP, cleanup)
             self._proxies.add(port)
             return port
 

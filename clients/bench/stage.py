@@ -65,6 +65,15 @@ class Sample:
         return cls(effects / seconds, cpu)
 
 
+def start_delay(folder: Path, server: int, round_trip: str, cleanup: contextlib.ExitStack) -> tuple[Process, int]:
+    """Starts a proxy that delays the traffic to the port `server`, and returns it with its own port."""
+    port = free_port()
+    proxy = Process(folder / f"delay-{port}", [HERE / "go/delay/delay", str(port), str(server), round_trip])
+    cleanup.callback(proxy.kill)
+    proxy.wait_until("to listen", lambda: listens(port))
+    return proxy, port
+
+
 class Stage:
     def __init__(self, service: Service, aggregates: int) -> None:
         self.service, self.aggregates = service, aggregates
@@ -78,11 +87,8 @@ class Stage:
 
     def delay_database(self, cleanup: contextlib.ExitStack, round_trip: str) -> None:
         """Puts a proxy between the database and all processes but the benchmark's own."""
-        port, direct = free_port(), self.service.postgres.port
-        command: list[str | Path] = [HERE / "go/delay/delay", str(port), str(direct), round_trip]
-        self.proxy = Process(self.service.folder / "delay", command)
-        cleanup.callback(self.proxy.kill)
-        self.proxy.wait_until("to listen", lambda: listens(port))
+        direct = self.service.postgres.port
+        self.proxy, port = start_delay(self.service.folder, direct, round_trip, cleanup)
         self.database_url = self.database_url.replace(f":{direct}/", f":{port}/")
         self.relay.stop()
         self.dispatcher.stop()
