@@ -116,7 +116,10 @@ async fn an_event_that_only_the_journal_still_knows_counts_as_deleted() -> Resul
     stop_relay(&mut rig).await?;
     sql_on(&rig, "DELETE FROM outbox WHERE seq = 2").await?;
     broker(&rig).await?.get_stream(STREAM).await?.delete_message(2).await?;
-    reports(&rig, "--since 1h --from table --yes", 3, json!({ "published": 3, "rows_removed": true })).await.map(drop)
+    reports(&rig, "--since 1h --from table --yes", 3, json!({ "published": 3, "rows_removed": true })).await?;
+    // With an unpublished row, the table seems to reach further back than the stream.
+    insert(&rig, 5..=5).await?;
+    reports(&rig, "--since 1h --from table --yes", 3, json!({ "published": 4, "rows_removed": true })).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

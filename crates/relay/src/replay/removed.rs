@@ -50,7 +50,7 @@ pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: 
     // `None` after a failure or a timeout. Neither prevents the replay, but the tally is then only partial.
     let is_complete = timeout(limit, Box::pin(tally.compare(config, request, rows))).await.ok().and_then(Result::ok);
     let is_exact = is_complete.is_some() && !tally.is_upper_bound && tally.without_row > 0;
-    let has_removed = tally.without_row > 0 || tally.lacks_row && is_complete != Some(true);
+    let has_removed = tally.without_row > 0 || tally.lacks_row;
     let removed = has_removed.then_some(Removed { events: is_exact.then_some(tally.without_row) });
     (removed, is_complete == Some(true))
 }
