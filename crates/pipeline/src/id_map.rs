@@ -62,7 +62,7 @@ impl<const N: usize> IdMap<N> {
         self.recent.len() + self.files.iter().map(|file| file.len).sum::<usize>()
     }
 
-    /// Returns each id once, with its current numbers.
+    /// Returns each id once, in ascending order, with its current numbers.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Item<N>> {
         self.merged_from(0)
     }
