@@ -1,6 +1,7 @@
 """Each adapter on unusual inputs, at two sizes: the time from the commit of the events until their last effect.
 
-The workers are those of the conformance suite, and Rust's is not optimized. So compare only the rows of one adapter.
+`./bench --features` ends its table with these rows. The workers are those of the conformance suite, and Rust's is not
+optimized. So compare only the rows of one adapter.
 """
 
 import argparse
@@ -30,10 +31,10 @@ class Input:
 
 
 INPUTS = [
-    Input("usual", 500),
-    Input("100 KB payloads", 50, payload=100_000),
-    Input("one busy aggregate", 100, aggregates=1),
-    Input("5 ms from the worker to each server", 200, is_far=True),
+    Input("usual", 5000),
+    Input("100 KB payloads", 500, payload=100_000),
+    Input("one busy aggregate", 1000, aggregates=1),
+    Input("5 ms from the worker to each server", 2000, is_far=True),
 ]
 
 
@@ -51,7 +52,8 @@ def seconds(consumer: Consumer, kind: Input, events: int) -> float:
     return time.monotonic() - began
 
 
-def cells(service: Service, program: Program, kind: Input) -> list[str]:
+def cells(service: Service, program: Program, kind: Input, options: argparse.Namespace) -> list[str]:
+    sizes = [max(times * kind.events // options.shrink, 1) for times in (1, 10)]
     with ExitStack() as cleanup:
         consumer, variables = cleanup.enter_context(closing(Consumer(service, "bench"))), {}
         if kind.is_far:
@@ -60,17 +62,24 @@ def cells(service: Service, program: Program, kind: Input) -> list[str]:
             variables["NATS_URL"] = delayed(service, nats, int(nats.rpartition(":")[2]), cleanup)
         consumer.start(program, kinds=["plain*"], concurrency=16, variables=variables)
         seconds(consumer, INPUTS[0], WARM_UP_EVENTS)
-        small, large = (seconds(consumer, kind, events) for events in (kind.events, 10 * kind.events))
+        took = [seconds(consumer, kind, events) for events in sizes]
         assert consumer.faults(consumer.published) == {}
-    return [str(10 * kind.events), f"{10 * kind.events / large:,.0f}", f"{large / small:.1f}"]
+    found = []
+    for events, time_of_size, live in zip(sizes, took, options.live or (None, None), strict=True):
+        found += [str(events), f"{time_of_size:.3f}", f"{events / time_of_size / live:.3f}" if live else "", ""]
+    return [*found, f"{took[1] / took[0]:.1f}"]
 
 
 def compare(options: argparse.Namespace) -> None:
-    rows = []
+    if not options.live:
+        table(["path", *["events", "seconds", "share", "MiB"] * 2, "growth"], [])
     with running(Setup(durable=True)) as service:
         for name, program in registered().items():
-            if is_chosen(name, options.contestant):
-                progress(f"{name}: {program.obstacle() or 'all inputs'}")
-                if not program.obstacle():
-                    rows += [[name, kind.name, *cells(service, program, kind)] for kind in INPUTS]
-    table(["adapter", "input", "events", "effects a second", "time for ten times the events"], rows)
+            if not is_chosen(name, options.contestant):
+                continue
+            if obstacle := program.obstacle():
+                progress(f"{name}: {obstacle}")
+                continue
+            for kind in INPUTS:
+                row = [f"workers with {name}: {kind.name}", *cells(service, program, kind, options)]
+                print(f"| {' | '.join(row)} |", flush=True)

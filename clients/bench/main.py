@@ -47,7 +47,7 @@ def main() -> None:
     parser.add_argument("--contestant", action="append", metavar="REGEX", help="only rows with such a name")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--backlog", type=int, default=50_000, metavar="EVENTS")
-    parser.add_argument("--shrink", type=int, default=1, metavar="N", help="shrinks latency, company, limits and idle")
+    parser.add_argument("--shrink", type=int, default=1, metavar="N", help="shrinks the parts that take long")
     parser.add_argument("--group", type=int, metavar="EVENTS", help="an option for the handlers of company and limits")
     parser.add_argument("--seconds", type=float, default=60, help="for each row of sustained, idle and traffic")
     parser.add_argument("--rate", type=int, default=800, metavar="EVENTS", help="a second, beside the open transaction")
@@ -60,6 +60,7 @@ def main() -> None:
     parser.add_argument("--kept", type=int, nargs="+", default=[100_000, 1_000_000], metavar="N", help="for expiry")
     parser.add_argument("--max-store", default="256MiB", metavar="SIZE", help="serve.max_store")
     parser.add_argument("--job", type=float, default=120, metavar="SECONDS", help="the long job of handover")
+    parser.add_argument("--live", type=float, nargs=2, metavar="RATE", help="with these, inputs also prints shares")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draws sustained or throughput as SVG")
     options = parser.parse_args()
     for part in options.only or list(PARTS)[:3]:

@@ -4,6 +4,7 @@ mod cases;
 mod site;
 mod work;
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -69,9 +70,20 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
         cells.push(if let [small, large] = times[..] { format!("{:.1}", large / small) } else { String::new() });
         println!("| {} |", cells.join(" | "));
     }
+    if is_asked(&only, "workers") && !libraries(by, live)? {
+        failed.push("workers");
+    }
     failed.dedup();
     ensure!(failed.is_empty(), "these paths failed or took too long: {}", failed.join("; "));
     Ok(())
+}
+
+/// Adds the rows for one adapter of each library, and returns whether all of them were measured.
+fn libraries(by: u32, live: [Option<f64>; 2]) -> Result<bool> {
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/bench/run"));
+    command.args(["--only", "inputs", "--contestant", "^(go-pgx|psycopg|pg|tokio-postgres)$"]);
+    command.args(["--shrink", &by.to_string(), "--live"]).args(live.iter().flatten().map(f64::to_string));
+    Ok(command.status().context("run clients/bench/run")?.success())
 }
 
 /// Measures a case on new servers for each round, and returns the round with the median time.
