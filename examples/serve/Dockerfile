@@ -7,7 +7,7 @@ RUN cargo install --locked --path /sources/crates/waljet --root /out
 
 FROM python:3.15-slim
 COPY --from=program /out/bin/waljet /usr/local/bin/
-COPY --from=nats:2.15.1 /nats-server /usr/local/bin/
+COPY --from=nats:2.15.4 /nats-server /usr/local/bin/
 COPY --from=sources clients/python /library
 RUN pip install --no-cache-dir "/library[psycopg]"
 WORKDIR /app

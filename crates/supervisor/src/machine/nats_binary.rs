@@ -7,7 +7,7 @@ use std::{env, fs};
 
 pub(super) const PROGRAM: &str = "nats-server";
 /// The release that the tests run with.
-const VERSION: &str = "2.15.1";
+const VERSION: &str = "2.15.4";
 /// Where the packages, the archive and the image put nats-server, relative to the directory of the waljet binary.
 const PACKAGED: [&str; 2] = ["../libexec/waljet", "."];
 
