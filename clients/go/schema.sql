@@ -1,4 +1,4 @@
--- waljet 0.7.0. This can run in a transaction, and more than once.
+-- waljet 0.8.0. This can run in a transaction, and more than once.
 
 DO $outbox$ DECLARE is_new boolean; BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);

@@ -44,7 +44,7 @@ spec:
             matchLabels: *labels
       containers:
         - name: deliver
-          image: waljet:0.7.0
+          image: waljet:0.8.0
           args: [deliver, --config, /etc/waljet/waljet.toml]
           env:
             - name: WALJET_DELIVER__LISTEN

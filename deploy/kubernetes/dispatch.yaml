@@ -38,7 +38,7 @@ spec:
             matchLabels: *labels
       containers:
         - name: dispatch
-          image: waljet:0.7.0
+          image: waljet:0.8.0
           args: [dispatch, --config, /etc/waljet/waljet.toml]
           env:
             - name: WALJET_DISPATCH__LISTEN

@@ -25,7 +25,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: repair
-          image: waljet:0.7.0
+          image: waljet:0.8.0
           # This is the dry run. To run the steps, add --yes and the flags that it has named.
           args: [repair, --config, /etc/waljet/waljet.toml]
           securityContext:

@@ -39,7 +39,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: verify
-              image: waljet:0.7.0
+              image: waljet:0.8.0
               # More than a day, so that the runs overlap.
               args: [verify, --since, 25h, --config, /etc/waljet/waljet.toml]
               securityContext:

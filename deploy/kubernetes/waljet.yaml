@@ -55,7 +55,7 @@ spec:
             matchLabels: *labels
       containers:
         - name: waljet
-          image: waljet:0.7.0
+          image: waljet:0.8.0
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -63,7 +63,7 @@ const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
 const HEADING: &str = "-- ==== ";
 
 /// The releases, each with the versions of the parts that it printed.
-const RELEASES: [(&str, &[(&str, usize)]); 7] = [
+const RELEASES: [(&str, &[(&str, usize)]); 8] = [
     ("0.1.0", &[("inbox", 1), ("webhooks", 1)]),
     ("0.2.0", &[("inbox", 3), ("consumers", 4), ("webhooks", 4)]),
     ("0.3.0", &[("inbox", 3), ("consumers", 8), ("webhooks", 5), ("timers", 1)]),
@@ -71,6 +71,7 @@ const RELEASES: [(&str, &[(&str, usize)]); 7] = [
     ("0.5.0", &[("inbox", 4), ("consumers", 17), ("webhooks", 10), ("timers", 5)]),
     ("0.6.0", &[("inbox", 4), ("consumers", 17), ("webhooks", 10), ("timers", 5)]),
     ("0.7.0", &[("inbox", 4), ("consumers", 17), ("webhooks", 10), ("timers", 5)]),
+    ("0.8.0", &[("inbox", 4), ("consumers", 18), ("webhooks", 11), ("timers", 6)]),
 ];
 
 /// What a service uses waljet for.

@@ -15,9 +15,6 @@ pub const SCHEMA_OLDER: Code = Code::halt("schema-older");
 /// The version of this program.
 const PROGRAM: &str = env!("CARGO_PKG_VERSION");
 
-/// The newest release whose features this program has. It is ahead of [`PROGRAM`] while that release is developed.
-const FEATURES: &str = "0.8.0";
-
 /// What the result of [`Part::query`] begins with if the database has marked a feature as used.
 const USES: &str = "uses ";
 
@@ -165,7 +162,7 @@ impl State {
     pub fn too_new(&self) -> Option<Fault> {
         let Self { part, version, oldest_program, .. } = self;
         if let Some((feature, release)) =
-            self.feature.as_ref().filter(|(_, release)| numbers(release) > numbers(PROGRAM).max(numbers(FEATURES)))
+            self.feature.as_ref().filter(|(_, release)| numbers(release) > numbers(PROGRAM))
         {
             let what = format!(
                 "part {} of schema waljet uses the feature {feature}, which needs waljet {release} or later; this is {PROGRAM}",
