@@ -148,16 +148,16 @@ groups:
       - alert: WaljetTimersOverdue
         expr: >-
           max without (instance, pod) (
-            (waljet_timers_overdue_seconds > 60 or waljet_timers_readable == 0)
+            (waljet_timers_overdue_seconds >= 5 or waljet_timers_readable == 0)
             * on (job, instance) group_left (database, slot, stream) waljet_relay_info
           )
-        for: 2m
+        for: 3m
         labels:
           severity: warning
         annotations:
-          summary: Timers in {{ $labels.database }} are not firing
+          summary: Timers in {{ $labels.database }} are late or not firing
           description: >-
-            A timer has been due for over a minute, or the relay cannot read the timers. waljet status and waljet check say why.
+            Timers have been overdue for three minutes, or the relay cannot read the timers. waljet status and waljet check say why.
           runbook: docs/reference/alerts.md#waljettimersoverdue
 
       - alert: WaljetTimersRefused
@@ -173,6 +173,25 @@ groups:
           description: >-
             The relay retries these timers every minute. waljet status names one of them, and waljet trace ID shows its error.
           runbook: docs/reference/alerts.md#waljettimersrefused
+
+      - alert: WaljetProblem
+        # The problems in waljet status that no other alert is sure to cover. The relay checks for them every five minutes.
+        expr: >-
+          max without (instance, pod) (
+            (
+              waljet_problems{part=~"outbox|webhooks", state!="not listed"}
+              or waljet_problems{part="timers", state=~"paused|outdated"}
+              or waljet_problems{state=~"backfill|events expire|no tenant|not seen|wrong type"}
+            ) * on (job, instance) group_left (database, slot, stream) waljet_relay_info
+          ) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The relay of {{ $labels.database }} reports a problem: {{ $labels.part }}, {{ $labels.state }}'
+          description: >-
+            Run waljet status with the relay's configuration. It explains the problem, and prints how to fix it.
+          runbook: docs/reference/alerts.md#waljetproblem
 
       - alert: WaljetReconnects
         expr: >-
@@ -528,10 +547,11 @@ groups:
           runbook: docs/reference/alerts.md#waljettargetunhealthy
 
       - alert: WaljetTargetBehind
+        # waljet status reports the same lag as a problem.
         expr: >-
-          max without (instance, pod) (waljet_target_lag_seconds > 3600
+          max without (instance, pod) (waljet_target_lag_seconds >= 15
           and waljet_target_healthy == 1 and waljet_target_dead_letters == 0)
-        for: 10m
+        for: 70m
         labels:
           severity: warning
         annotations:

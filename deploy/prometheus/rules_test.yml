@@ -118,13 +118,13 @@ tests:
           - { labels: '{alertname="WaljetSlotNearLimit"}', value: 1 }
           - { labels: '{alertname="WaljetStreamLacksEvents"}', value: 1 }
 
-  - name: timers that are a little late, then overdue, then refused, then unreadable
+  - name: timers that are late for a moment, then all the time, then refused, then unreadable
     interval: 1m
     input_series:
       - series: 'waljet_relay_info{job="waljet", instance="a:9464", database="db:5432/shop", slot="waljet", stream="OUTBOX"}'
         values: 1x40
       - { series: 'waljet_ready{job="waljet", instance="a:9464"}', values: 1x40 }
-      - { series: 'waljet_timers_overdue_seconds{job="waljet", instance="a:9464"}', values: 10x9 90+60x9 0x9 stale }
+      - { series: 'waljet_timers_overdue_seconds{job="waljet", instance="a:9464"}', values: 1x4 10 10 1x2 10x9 0x9 stale }
       - { series: 'waljet_timers_refused{job="waljet", instance="a:9464"}', values: 0x19 2x9 stale }
       - { series: 'waljet_timers_readable{job="waljet", instance="a:9464"}', values: 1x29 0x10 }
     promql_expr_test:
@@ -142,6 +142,65 @@ tests:
         eval_time: 38m
         exp_samples:
           - { labels: '{alertname="WaljetTimersOverdue", database="db:5432/shop"}', value: 1 }
+
+  - name: problems without an alert of their own raise the general one, and the others do not
+    interval: 1m
+    input_series:
+      - { series: 'waljet_relay_info{job="waljet", instance="a", database="shop", slot="waljet", stream="OUTBOX"}', values: 1x40 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="outbox", state="column missing"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="outbox", state="not read"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="outbox", state="read-only"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="outbox", state="table dropped"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="outbox", state="table waits"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="outbox", state="unsent rows"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="timers", state="paused"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="timers", state="outdated"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="consumer", state="backfill"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="consumer", state="wrong type"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="durable consumer", state="not seen"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="late"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="lost events"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="no deliverer"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="no public types"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="target", state="events expire"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="target", state="no tenant"}', values: 1x20 }
+      # These have other alerts, or are only a note.
+      - { series: 'waljet_problems{job="waljet", instance="a", part="consumer", state="paused"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="consumer", state="late"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="target", state="paused"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="timers", state="overdue"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="not listed"}', values: 1x20 }
+    promql_expr_test:
+      - expr: &problems count by (part) (ALERTS{alertstate="firing", alertname="WaljetProblem"})
+        eval_time: 14m
+      - expr: *problems
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{part="outbox"}', value: 6 }
+          - { labels: '{part="timers"}', value: 2 }
+          - { labels: '{part="consumer"}', value: 2 }
+          - { labels: '{part="durable consumer"}', value: 1 }
+          - { labels: '{part="webhooks"}', value: 4 }
+          - { labels: '{part="target"}', value: 2 }
+
+  - name: the cleanup fails for a while, and later for good, next to a standby
+    interval: 1m
+    input_series:
+      - { series: 'waljet_relay_info{job="waljet", instance="a", database="shop", slot="waljet", stream="OUTBOX"}', values: 1x40 }
+      - { series: 'waljet_relay_info{job="waljet", instance="b", database="shop", slot="waljet", stream="OUTBOX"}', values: 1x40 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="outbox", state="not cleaned up"}', values: 1x9 0x9 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="b", part="outbox", state="not cleaned up"}', values: 0x40 }
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: WaljetProblem
+      - eval_time: 36m
+        alertname: WaljetProblem
+        exp_alerts:
+          - exp_labels: { severity: warning, job: waljet, database: shop, slot: waljet, stream: OUTBOX, part: outbox, state: not cleaned up }
+            exp_annotations:
+              summary: 'The relay of shop reports a problem: outbox, not cleaned up'
+              description: Run waljet status with the relay's configuration. It explains the problem, and prints how to fix it.
+              runbook: docs/reference/alerts.md#waljetproblem
 
   - name: a relay that is gone, of two slots
     interval: 30s
@@ -529,12 +588,18 @@ tests:
         exp_samples:
           - { labels: '{name="acme"}', value: 1 }
 
-  - name: a backlog that grows old, also behind a pause, unless another alert explains it
+  - name: a backlog that grows old or stays late, also behind a pause, unless another alert explains it
     interval: 1m
     input_series:
       - { series: 'waljet_target_lag_seconds{instance="a", target="slow"}', values: 0+60x90 }
       - { series: 'waljet_target_healthy{instance="a", target="slow"}', values: 1x90 }
       - { series: 'waljet_target_dead_letters{instance="a", target="slow"}', values: 0x90 }
+      - { series: 'waljet_target_lag_seconds{instance="a", target="steady"}', values: 0 20x89 }
+      - { series: 'waljet_target_healthy{instance="a", target="steady"}', values: 1x90 }
+      - { series: 'waljet_target_dead_letters{instance="a", target="steady"}', values: 0x90 }
+      - { series: 'waljet_target_lag_seconds{instance="a", target="brief"}', values: 600x59 1x30 }
+      - { series: 'waljet_target_healthy{instance="a", target="brief"}', values: 1x90 }
+      - { series: 'waljet_target_dead_letters{instance="a", target="brief"}', values: 0x90 }
       - { series: 'waljet_target_lag_seconds{instance="a", target="paused"}', values: 0+60x90 }
       - { series: 'waljet_target_healthy{instance="a", target="paused"}', values: 1x90 }
       - { series: 'waljet_target_paused{instance="a", target="paused"}', values: 1x90 }
@@ -550,6 +615,7 @@ tests:
         eval_time: 75m
         exp_samples:
           - { labels: '{target="slow"}', value: 1 }
+          - { labels: '{target="steady"}', value: 1 }
           - { labels: '{target="paused"}', value: 1 }
 
   - name: the parts of a second process fail for a moment, then for good, and then those of the first one, too

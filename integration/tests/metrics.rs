@@ -111,6 +111,16 @@ async fn a_stalled_slot_reports_how_old_the_catalogue_grows() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_problem_that_an_idle_relay_does_not_notice_is_counted() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    // The first scrape starts the first check.
+    connect(&rig.postgres.url()).await?.batch_execute("ALTER TABLE outbox RENAME payload TO body").await?;
+    let series = "waljet_problems{part=\"outbox\",state=\"column missing\"} 1\n";
+    wait_for(series, LIMIT, async || anyhow::Ok(rig.get("/metrics").await?.body.contains(series))).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn page_alerts_and_dashboard_name_what_a_relay_reports() -> Result<()> {
     let mut families = all_metrics(newest().await?).await?;
     add_scrape(&mut families, &crate::consumer_crate::watched("billing").await?.get("/metrics").await?.body);

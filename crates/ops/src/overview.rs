@@ -6,6 +6,7 @@
 
 mod caches;
 mod metrics;
+mod problem_counts;
 mod rules;
 
 use std::sync::Arc;

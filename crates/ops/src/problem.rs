@@ -30,9 +30,14 @@ pub enum SystemPart {
 }
 
 impl SystemPart {
+    /// Returns the name that JSON and the metrics have for the part.
+    pub(crate) fn label(self) -> String {
+        serde_json::json!(self).as_str().unwrap_or_default().to_owned()
+    }
+
     /// Formats one line: the part and its name, what is wrong, and the hint.
     pub(crate) fn line(self, name: &str, what: &Hint, hint: Option<&Hint>) -> Hint {
-        let owner = format!("{} {name}", serde_json::json!(self).as_str().unwrap_or_default());
+        let owner = format!("{} {name}", self.label());
         let hint_suffix = hint.map(|hint| hint!("; {}", hint)).unwrap_or_default();
         hint!("{}: {}{}", plain_text(owner.trim_end()), what.escaped(), hint_suffix)
     }
@@ -69,7 +74,7 @@ pub struct Problem {
     pub hint: Option<Hint>,
     /// Whether `waljet dead-letters list` shows the events.
     pub has_events: bool,
-    /// The condition in a word or two.
+    /// The condition in a word or two. The alert `WaljetProblem` selects problems by it.
     #[serde(skip)]
     pub(crate) state: &'static str,
 }

@@ -44,6 +44,9 @@ use crate::{Operation, OperationOutcome, admission, served};
 /// for the new process.
 pub const STANDBY_TOO: &str = "standby=ok";
 
+/// The state of the problem that the last cleanup has failed.
+pub(crate) const NOT_CLEANED_UP: &str = "not cleaned up";
+
 /// The timeout for optional database reads: the admission check, failed events and given-up events. An unreachable
 /// database is reported as a separate problem.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -174,10 +177,7 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
         let is_unreported = |problem: &Problem| !has_faults || problem.condition != Condition::Unknown;
         outcome.report.problems.extend(problems.into_iter().filter(is_unreported));
         if !has_faults {
-            outcome.report.problems.extend(problems_of_slot(&config.relay).await);
-            outcome.report.problems.extend(outbox::changed_tables(&config.relay));
-            outcome.report.problems.extend(outbox::dropped_with_rows(&config.relay).await);
-            outcome.report.problems.extend(outbox::missing_columns(&config.relay).await);
+            outcome.report.problems.extend(Box::pin(problems_of_outbox(&config.relay)).await);
             add_unsent_rows(&config.relay, &mut outcome.report).await;
         }
         // If the database may be a copy, report only that. The other problems follow from it, and their hints would
@@ -215,6 +215,20 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
     })
 }
 
+/// Finds the problems of the slot and the outbox tables. `relay` must be narrowed to the tables that can be read.
+pub(crate) async fn problems_of_outbox(relay: &RelayOptions) -> Vec<Problem> {
+    let mut problems = problems_of_slot(relay).await;
+    problems.extend(outbox::changed_tables(relay));
+    problems.extend(outbox::dropped_with_rows(relay).await);
+    problems.extend(outbox::missing_columns(relay).await);
+    problems
+}
+
+/// Returns the problem of recent outbox rows that the first start of `waljet serve` has left unpublished.
+pub(crate) async fn recent_unsent_rows(relay: &RelayOptions) -> Option<Problem> {
+    timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::problem(relay))).await.ok().flatten()
+}
+
 /// Reports the outbox rows that the first start of `waljet serve` has left unpublished. They are a problem while they
 /// are recent, and only a remark afterwards.
 async fn add_unsent_rows(relay: &RelayOptions, report: &mut StatusReport) {
@@ -223,9 +237,9 @@ async fn add_unsent_rows(relay: &RelayOptions, report: &mut StatusReport) {
         return;
     };
     let Some(remark) = remark else { return };
-    match timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::problem(relay))).await {
-        Ok(Some(recent)) => report.problems.push(recent),
-        Ok(None) | Err(_) => report.remarks.push(remark),
+    match recent_unsent_rows(relay).await {
+        Some(recent) => report.problems.push(recent),
+        None => report.remarks.push(remark),
     }
 }
 

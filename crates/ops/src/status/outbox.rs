@@ -10,11 +10,11 @@ use waljet_relay::assemble::FaultSummary;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::{RelayOptions, coverage};
 
-use super::ALL_HOSTS_TIMEOUT;
+use super::{ALL_HOSTS_TIMEOUT, NOT_CLEANED_UP};
 use crate::overview::{self, Condition, Problem, SystemPart};
 
-/// Finds configured columns that were renamed or dropped. The command queries the catalog itself, so that an idle relay
-/// does not have to poll for this.
+/// Finds configured columns that were renamed or dropped. This queries the catalog, because an idle relay does not
+/// notice such a change.
 pub(super) async fn missing_columns(relay: &RelayOptions) -> Vec<Problem> {
     let Ok(Ok(faults)) = timeout(ALL_HOSTS_TIMEOUT, waljet_postgres::missing_columns(&relay.source)).await else {
         return Vec::new();
@@ -61,7 +61,7 @@ pub(super) async fn dropped_with_rows(relay: &RelayOptions) -> Vec<Problem> {
 
 pub(super) fn failed_clean_up(FaultSummary { code, message, hint, .. }: FaultSummary) -> Problem {
     let what = format!("the cleanup has failed: {message} [{code}]");
-    Problem { hint, ..Problem::new(SystemPart::Outbox, "", Condition::Attention, "not cleaned up", what) }
+    Problem { hint, ..Problem::new(SystemPart::Outbox, "", Condition::Attention, NOT_CLEANED_UP, what) }
 }
 
 /// Reads the dead letters from their store, for when no relay responds.

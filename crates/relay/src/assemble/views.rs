@@ -167,6 +167,11 @@ impl StatusViews {
         *self.clean_up_fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
     }
 
+    /// Returns whether the last round of the cleanup has failed.
+    pub fn has_cleanup_fault(&self) -> bool {
+        self.clean_up_fault.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
     /// Returns the holes: events that are missing from the stream for no known reason.
     pub(crate) fn holes(&self) -> Option<Holes> {
         self.journal.as_ref()?.holes()
