@@ -316,8 +316,9 @@ pub const CODES: &[(Code, &str)] = &[
     (
         SLOT_INVALIDATED,
         "PostgreSQL has invalidated the slot, so the slot cannot send some events. Usually the relay was stopped for \
-         so long that PostgreSQL removed WAL that the slot still needed. Run `waljet repair --yes`, which publishes \
-         these events from the outbox table and continues with a new slot.",
+         so long that PostgreSQL removed WAL that the slot still needed. A slot that was copied to a standby just \
+         before a failover can also be unable to decode the last transactions. Run `waljet repair --yes`, which \
+         publishes these events from the outbox table and continues with a new slot.",
     ),
     (
         SLOT_MOVED,

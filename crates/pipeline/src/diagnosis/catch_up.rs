@@ -183,8 +183,8 @@ pub(crate) fn plan(
     let is_unfinished = matches!(cause, Some(Cause::UnfinishedCatchUp { .. }));
     if let Some(position) = unmoved_slot.filter(|_| same_publication && !stream_lost && !is_unfinished) {
         // Only the database has lost transactions. Restart from the slot's position in the server's present history,
-        // and forget the last commit, which may be among the lost ones.
-        if history_lost && policy == Policy::Any {
+        // and forget the last commit, which may be among the lost ones. A slot that skips transactions looks intact.
+        if history_lost && policy == Policy::Any && cause != Some(Cause::SlotLost) {
             let confirmed = Confirmed { history: server.history, lsn: position };
             let (stream, publication) = (stream.cloned(), server.publication.clone());
             return Ok(RecoveryPlan::Slot(Box::new(Checkpoint {

@@ -9,6 +9,7 @@
 
 mod batch;
 mod child_table_tracker;
+mod consistent_point;
 mod decode;
 mod final_rows;
 mod in_progress;

@@ -32,6 +32,7 @@ use crate::connect::server_error::ServerError;
 use crate::error;
 use crate::error::{CONNECTION_LOST, PUBLICATION_MISSING, SILENT, UNAVAILABLE};
 use crate::source::replication::batch::{Budget, FRAME_OVERHEAD, FrameBatch, Received};
+use crate::source::replication::consistent_point::ConsistentPoint;
 use crate::source::replication::large_rows::StreamFrames;
 use crate::source::replication::pacing::{Read, ReadPacing};
 use crate::source::replication::publication_watch::VerificationStatus;
@@ -93,6 +94,7 @@ pub(crate) struct SocketReader<S> {
     /// The fault that ended the stream. It is reported after the pending frames.
     ended: Option<Fault>,
     positions: Positions,
+    consistent_point: ConsistentPoint,
     clock: ReaderTimers,
     pacing: ReadPacing,
     /// The guard's query, while a status waits for it. Frames are read meanwhile.
@@ -155,6 +157,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
             pending: FrameBatch::default(),
             ended: None,
             positions: Positions { received: options.start, ..Positions::default() },
+            consistent_point: ConsistentPoint::new(options.start),
             clock: ReaderTimers {
                 last_received: now,
                 // The first status is sent at once.
@@ -281,6 +284,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
                     Ok(())
                 }
                 ReplicationMessage::PrimaryKeepalive(keepalive) => {
+                    self.consistent_point.check_keepalive(keepalive.wal_end)?;
                     self.pacing.message(keepalive.server_time);
                     self.process_keepalive(&keepalive);
                     Ok(())
@@ -294,7 +298,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
                     return Err(self.stream_fault(notice));
                 }
                 tracing::debug!(severity = notice.severity, notice = %notice, "notice in the stream");
-                Ok(())
+                self.consistent_point.note(&notice)
             }
             ERROR_RESPONSE_TAG => Err(self.stream_fault(ServerError::parse(&message.payload))),
             COPY_DONE_TAG | COMMAND_COMPLETE_TAG | READY_FOR_QUERY_TAG => {
