@@ -9,7 +9,10 @@ from .site import HostedSite
 
 VANISHES, IS_CUT_OFF = "vanishes", "is cut off"
 PENDING = "SELECT FROM pending WHERE number BETWEEN %(last)s - 500 AND %(last)s AND NOT is_disputed LIMIT 1"
-SESSIONS = "SELECT pid, application_name, state, query FROM pg_stat_activity WHERE client_addr = %s"
+# waljet can ask for keepalives only after its first query has shown that there is no pooler. A session whose host has
+# vanished before that stays, but it is idle and holds no lock.
+SESSIONS = """SELECT pid, application_name, state, query FROM pg_stat_activity WHERE client_addr = %s
+    AND NOT (state = 'idle' AND (query = '' OR query ^@ $$SELECT pg_catalog.current_setting('server_version_num')$$))"""
 
 
 @dataclass
