@@ -1,14 +1,15 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format15`. Only release 0.7.0 may be recorded:
+//! Records what a program offers and stores as `integration/tests/fixtures/format16`. Only release 0.8.0 may be recorded:
 //!
 //! ```sh
-//! git worktree add ../format15 v0.7.0
-//! (cd ../format15 && cargo build --package waljet --bin waljet)
+//! git worktree add ../format16 v0.8.0
+//! (cd ../format16 && cargo build --package waljet --bin waljet)
 //! export $(./tools.sh --pairs) RUST_BACKTRACE=0    # or a dead letter has the paths of your machine
-//! WALJET_PROGRAM=$(realpath ../format15/target/debug/waljet) cargo run --package waljet-integration --example record_format words
+//! WALJET_PROGRAM=$(realpath ../format16/target/debug/waljet) cargo run --package waljet-integration --example record_format
 //! ```
 //!
-//! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`, `built-in`, `new-outbox`, `expired`,
-//! `jobs`, `repaired`, `takeover`, `durable-consumer`, `shared-stream`. A release gets all of them.
+//! Arguments choose parts: `configuration`, `relay`, `shop`, `built-in`, `new-outbox`, `expired`, `jobs`, `repaired`,
+//! `takeover`, `durable-consumer` and `shared-stream`, and those of the interface: `words`, `answers` and `shop-answers`.
+//! Without arguments, it records all of them, but the interface only if the format is `Format::INTERFACE`.
 //!
 //! The configurations and the events are not recorded: they are what the program is given. The libraries have
 //! `clients/conformance/public_names.py`.
@@ -36,7 +37,7 @@ use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 const RECORDING: &str = "recording";
 
 /// What is recorded.
-const FORMAT: Format = Format::INTERFACE;
+const FORMAT: Format = Format::Sixteen;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -46,10 +47,15 @@ async fn main() -> Result<()> {
     );
     let parts: Vec<String> = std::env::args().skip(1).collect();
     let wanted = |part: &str| parts.is_empty() || parts.iter().any(|name| name == part);
-    if wanted("words") {
-        words()?;
+    let of_interface = |part: &str| FORMAT == Format::INTERFACE && wanted(part);
+    if wanted("configuration") {
+        configuration()?;
     }
-    if wanted("answers") {
+    if of_interface("words") {
+        write("commands.txt", &command_lines(&printed(&["docs", "cli"])?))?;
+        write("codes.txt", &codes(&printed(&["docs", "errors"])?))?;
+    }
+    if of_interface("answers") {
         Box::pin(relay_answers()).await?;
     }
     if wanted("relay") {
@@ -58,7 +64,7 @@ async fn main() -> Result<()> {
             stored(oldest().await?, store).await.with_context(|| format!("record the store {store}"))?;
         }
     }
-    if wanted("shop-answers") {
+    if of_interface("shop-answers") {
         let one = Box::pin(shop_answers(newest().await?)).await?;
         write("shop/answers.txt", &common(&one, &Box::pin(shop_answers(newest().await?)).await?))?;
     }
@@ -95,10 +101,8 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Records commands, error codes and keys.
-fn words() -> Result<()> {
-    write("commands.txt", &command_lines(&printed(&["docs", "cli"])?))?;
-    write("codes.txt", &codes(&printed(&["docs", "errors"])?))?;
+/// Records the keys that the format has added.
+fn configuration() -> Result<()> {
     let mut missing: BTreeSet<String> = keys(FORMAT)?.iter().map(|key| unnumbered(key)).collect();
     for format in Format::WITH_CONFIGURATIONS {
         for name in format.configurations() {

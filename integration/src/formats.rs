@@ -62,6 +62,8 @@ pub enum Format {
     Fourteen,
     /// Release 0.7.0: also durable consumers, a journal without stream sequences, and the columns of templates.
     Fifteen,
+    /// Release 0.8.0: also the low watermark, covered tables, the order of polled commits, and restricted targets.
+    Sixteen,
 }
 
 impl Format {
@@ -69,8 +71,8 @@ impl Format {
     pub const INTERFACE: Self = Self::Fifteen;
 
     /// Those that have configurations. Each has only the keys that it added, so together they cover today's keys.
-    pub const WITH_CONFIGURATIONS: [Self; 7] =
-        [Self::One, Self::Two, Self::Eight, Self::Twelve, Self::Thirteen, Self::Fourteen, Self::Fifteen];
+    pub const WITH_CONFIGURATIONS: [Self; 8] =
+        [Self::One, Self::Two, Self::Eight, Self::Twelve, Self::Thirteen, Self::Fourteen, Self::Fifteen, Self::Sixteen];
 
     /// Returns the path of a file of the recording.
     #[must_use]
@@ -88,6 +90,7 @@ impl Format {
             Self::Thirteen => "format13",
             Self::Fourteen => "format14",
             Self::Fifteen => "format15",
+            Self::Sixteen => "format16",
         };
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder).join(name)
     }
@@ -104,7 +107,7 @@ impl Format {
         match self {
             Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
             Self::Two | Self::Eight => &["files", "parts"],
-            Self::Twelve | Self::Thirteen | Self::Fourteen | Self::Fifteen => &["parts"],
+            Self::Twelve | Self::Thirteen | Self::Fourteen | Self::Fifteen | Self::Sixteen => &["parts"],
             Self::Four | Self::Six | Self::Nine | Self::Ten | Self::Eleven => &[],
         }
     }

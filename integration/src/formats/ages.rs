@@ -3,8 +3,8 @@
 use anyhow::Result;
 use waljet_testbed::{Rig, connect};
 
-use super::{Shop, succeeds};
-use crate::{LIMIT, keep_database, take_database_back};
+use super::{Shop, serve_with_built_in_nats, succeeds};
+use crate::{LIMIT, keep_database, not_ready, take_database_back};
 
 impl Shop {
     /// Lets a migration create the outbox. It gets two new events, and two rows that were loaded from another database.
@@ -40,6 +40,7 @@ impl Shop {
         self.client.batch_execute("DELETE FROM outbox WHERE aggregate_id = 'early'").await?;
         // The walk notes its progress after 4,096 pages.
         self.add_empty_pages(4200).await?;
+        self.leave_rows_unsent(rig).await?;
         self.serve_with_expiry(rig).await?;
         self.commit("expired").await?;
         let have_expired = "(SELECT count(*) FROM outbox) = 2";
@@ -58,6 +59,15 @@ impl Shop {
         self.until("(SELECT walked_to > 0 FROM waljet.journal)").await?;
         self.stop().await?;
         Ok(self.client.batch_execute("ALTER TABLE waljet.journal DROP CONSTRAINT never_ends").await?)
+    }
+
+    /// Answers the question about the existing rows that the first start of `waljet serve` asks.
+    async fn leave_rows_unsent(&mut self, rig: &mut Rig) -> Result<()> {
+        self.use_serve(rig)?;
+        let mut serve = serve_with_built_in_nats(rig)?;
+        not_ready(rig, "existing-rows", LIMIT).await?;
+        succeeds(rig, "init --skip-existing").await?;
+        serve.terminate(LIMIT).map(drop)
     }
 
     /// Enlarges the outbox, since only a large table has a daily walk.

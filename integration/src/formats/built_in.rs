@@ -41,6 +41,8 @@ impl Shop {
         self.commit("bad").await?;
         self.until("(SELECT count(DISTINCT has_failed) FROM waljet.target_attempt) = 2").await?;
         self.stop().await?;
+        // Otherwise `waljet wait` would wait for its service.
+        self.client.batch_execute("DELETE FROM waljet.consumer WHERE name = 'other'").await?;
         self.allow_last_batch().await
     }
 

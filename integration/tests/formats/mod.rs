@@ -1,4 +1,4 @@
-//! Today's program opens the data that formats 1 to 15 stored, and offers the interface of release 0.7.0 (format 15).
+//! Today's program opens the data that formats 1 to 16 stored, and offers the interface of release 0.7.0 (format 15).
 //!
 //! The folders in `fixtures` hold both, as the example `record_format` recorded them. `Format` says which commit each
 //! is from. Stored data is never changed to suit a newer program. A line of the interface is removed only if the user

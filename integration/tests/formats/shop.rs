@@ -1,4 +1,4 @@
-//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 to 15 left.
+//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 to 16 left.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -60,7 +60,7 @@ async fn continues(mut rig: Rig, format: Format, start: Start) -> Result<()> {
     }
     match start {
         Start::Init => {
-            start_before_init(&mut rig).await?;
+            start_before_init(&mut rig, format).await?;
             rig.relay()?.terminate(LIMIT)?;
             rig.init().await?;
         }
@@ -157,6 +157,11 @@ async fn serve_refills_a_lost_stream_from_the_journal_of_format_14() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn serve_refills_a_lost_stream_from_the_journal_of_format_15() -> Result<()> {
     Box::pin(continues(newest().await?, Format::Fifteen, Start::ServeWithoutStream)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_refills_a_lost_stream_from_the_journal_of_format_16() -> Result<()> {
+    Box::pin(continues(newest().await?, Format::Sixteen, Start::ServeWithoutStream)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -265,5 +270,15 @@ mod long {
     #[tokio::test(flavor = "multi_thread")]
     async fn serve_continues_the_backfills_and_the_attempts_of_format_15() -> Result<()> {
         Box::pin(continues_with_built_in_nats(Format::Fifteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_parts_continue_from_format_16_after_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Sixteen, Start::Init)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_continues_the_backfills_and_the_attempts_of_format_16() -> Result<()> {
+        Box::pin(continues_with_built_in_nats(Format::Sixteen)).await
     }
 }

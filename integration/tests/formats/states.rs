@@ -1,4 +1,4 @@
-//! The states that formats 13 to 15 have added keep their meaning.
+//! The states that formats 13 to 16 have added keep their meaning.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -42,6 +42,13 @@ async fn continues_after_expiry(format: Format) -> Result<()> {
 
     succeeds(&rig, "targets resume paused").await?;
     assert_eq!(versions_in_webhooks(&shop, 3).await?, [11, 12, 13]);
+    if format >= Format::Sixteen {
+        // Its old rows were skipped by a decision, so only a new event arrives.
+        shop.commit("new").await?;
+        assert_eq!(versions_in_webhooks(&shop, 4).await?.len(), 4);
+        assert_eq!(texts(&shop, "SELECT count(*)::text FROM waljet.earlier_rows").await?, ["2"]);
+        return shop.stop().await;
+    }
     succeeds(&rig, "init --backfill").await?;
     assert_eq!(versions_in_webhooks(&shop, 5).await?, [11, 12, 13, 1, 2]);
     shop.stop().await
@@ -248,5 +255,30 @@ mod long {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_rows_that_format_15_has_left_to_a_poller_are_never_published() -> Result<()> {
         Box::pin(leaves_out_the_rows_of_a_poller(Format::Fifteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_first_start_follows_the_mark_of_format_16() -> Result<()> {
+        Box::pin(starts_with_a_new_outbox(Format::Sixteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_keeps_the_copies_and_skipped_rows_and_ends_the_walk_of_format_16() -> Result<()> {
+        Box::pin(continues_after_expiry(Format::Sixteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn webhooks_continue_after_a_repair_of_format_16() -> Result<()> {
+        Box::pin(continues_after_a_repair(Format::Sixteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_16_once() -> Result<()> {
+        Box::pin(finishes_the_jobs(Format::Sixteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_rows_that_format_16_has_left_to_a_poller_are_never_published() -> Result<()> {
+        Box::pin(leaves_out_the_rows_of_a_poller(Format::Sixteen)).await
     }
 }

@@ -29,7 +29,7 @@ async fn continues(mut rig: Rig, format: Format, store: &str) -> Result<()> {
     restore(&mut rig, format, store).await?;
     let before = stored_ids(&rig.nats.url(), "OUTBOX").await?;
     commit(&connect(&rig.postgres.url()).await?, WAITING).await?;
-    start_before_init(&mut rig).await?;
+    start_before_init(&mut rig, format).await?;
     rig.init().await?;
     rig.ready().await?;
     // The dead letter that was not confirmed is not stored twice.
@@ -132,6 +132,14 @@ mod long {
     async fn a_relay_continues_from_what_format_15_left_in_each_store() -> Result<()> {
         for store in STORES {
             continues(newest().await?, Format::Fifteen, store).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_continues_from_what_format_16_left_in_each_store() -> Result<()> {
+        for store in STORES {
+            continues(newest().await?, Format::Sixteen, store).await?;
         }
         Ok(())
     }
