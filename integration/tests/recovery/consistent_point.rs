@@ -1,7 +1,7 @@
 //! A slot without the snapshots of its server, as Patroni copies it to a standby, skips transactions without an error.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, insert, newest, repair, slot_free};
+use waljet_integration::{LIMIT, insert, newest, repair, run_cli, run_ends, slot_free, sql_on};
 use waljet_testbed::{Rig, connect, wait_for};
 
 /// Leaves a stopped relay, and three unpublished events that the slot would skip.
@@ -56,5 +56,21 @@ async fn a_catch_up_publishes_the_events_before_a_late_consistent_point() -> Res
     rig.set("postgres.on_gap", "catch-up")?;
     rig.start_relay()?;
     rig.settle(LIMIT).await?;
+    rig.compare().await?.check()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_catch_up_that_reads_such_a_slot_stops_until_the_slot_is_dropped() -> Result<()> {
+    let mut rig = newest().await?;
+    lose_snapshots(&mut rig).await?;
+    // A row that the publication omits starts a catch-up that keeps the slot.
+    sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE outbox").await?;
+    insert(&rig, 1000..=1000).await?;
+    sql_on(&rig, "ALTER PUBLICATION waljet ADD TABLE outbox").await?;
+    run_ends(&mut rig, 4, "slot-invalidated").await?.hints(&["waljet slot drop --yes", "waljet repair --yes"]);
+    slot_free(&rig).await?;
+    let dropped = run_cli(&rig, &["slot", "drop", "--yes"]).await?;
+    ensure!(dropped.code == 0, "{}", dropped.err);
+    repair(&rig, &[]).await?;
     rig.compare().await?.check()
 }

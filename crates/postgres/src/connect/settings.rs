@@ -37,8 +37,13 @@ pub(crate) const PINNED: &[(&str, &str)] = &[
 ];
 
 /// Settings of a replication session. Decoding has no time limit on the server, since the client has its own limits.
-pub(crate) const OF_STREAM: &[(&str, &str)] =
-    &[("statement_timeout", "0"), ("lock_timeout", "0"), ("default_transaction_read_only", "off")];
+pub(crate) const OF_STREAM: &[(&str, &str)] = &[
+    ("statement_timeout", "0"),
+    ("lock_timeout", "0"),
+    ("default_transaction_read_only", "off"),
+    // The messages about a slot's consistent point have this level.
+    ("client_min_messages", "log"),
+];
 
 /// Turns `default_transaction_read_only` off, after the first query has read it. Hosting services make a server
 /// read-only when its disk is nearly full. The relay must still store its checkpoint then, or the slot would keep even

@@ -44,7 +44,7 @@ pub(crate) struct Walsender {
 }
 
 impl Walsender {
-    /// Logs in, changes the settings of the stream, and records the new connection's process in `identity`.
+    /// Logs in, sets `wal_sender_timeout`, and records the new connection's process in `identity`.
     pub(crate) async fn connect(&self) -> Result<Wire<ServerSocket>, Fault> {
         let mut connect = self.options.connect.clone();
         // Let TCP give up as early as the server does. If no status update gets through for `wal_sender_timeout`, the
@@ -53,13 +53,9 @@ impl Walsender {
             connect.tcp_user_timeout = limit;
         }
         let mut wire = Wire::connect(&connect, &self.endpoint).await?;
-        // The messages about the consistent point have the level `LOG`.
-        let mut sql = format!(
-            "SELECT pg_catalog.pg_backend_pid(), {STARTED} \
-             FROM pg_catalog.set_config('client_min_messages', 'log', false) AS messages"
-        );
+        let mut sql = format!("SELECT pg_catalog.pg_backend_pid(), {STARTED}");
         if let Some(limit) = self.timeout {
-            sql += &format!(", pg_catalog.set_config('wal_sender_timeout', '{}', false)", limit.as_millis());
+            sql += &format!(" FROM pg_catalog.set_config('wal_sender_timeout', '{}', false)", limit.as_millis());
         }
         self.identity.send_replace(wire.query("prepare the replication session", &sql).await?);
         Ok(wire)
