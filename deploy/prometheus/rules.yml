@@ -179,9 +179,9 @@ groups:
         expr: >-
           max without (instance, pod) (
             (
-              waljet_problems{part=~"outbox|webhooks", state!="not listed"}
+              waljet_problems{part=~"outbox|webhooks", state!~"not listed|not seen"}
               or waljet_problems{part="timers", state=~"paused|outdated"}
-              or waljet_problems{state=~"backfill|events expire|no tenant|not seen|wrong type"}
+              or waljet_problems{state=~"backfill|events expire|no tenant|wrong type"}
             ) * on (job, instance) group_left (database, slot, stream) waljet_relay_info
           ) > 0
         for: 15m

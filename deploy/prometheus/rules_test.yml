@@ -157,7 +157,6 @@ tests:
       - { series: 'waljet_problems{job="waljet", instance="a", part="timers", state="outdated"}', values: 1x20 }
       - { series: 'waljet_problems{job="waljet", instance="a", part="consumer", state="backfill"}', values: 1x20 }
       - { series: 'waljet_problems{job="waljet", instance="a", part="consumer", state="wrong type"}', values: 1x20 }
-      - { series: 'waljet_problems{job="waljet", instance="a", part="durable consumer", state="not seen"}', values: 1x20 }
       - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="late"}', values: 1x20 }
       - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="lost events"}', values: 1x20 }
       - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="no deliverer"}', values: 1x20 }
@@ -170,6 +169,9 @@ tests:
       - { series: 'waljet_problems{job="waljet", instance="a", part="target", state="paused"}', values: 1x20 }
       - { series: 'waljet_problems{job="waljet", instance="a", part="timers", state="overdue"}', values: 1x20 }
       - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="not listed"}', values: 1x20 }
+      # A relay with a role of its own may not see every part.
+      - { series: 'waljet_problems{job="waljet", instance="a", part="durable consumer", state="not seen"}', values: 1x20 }
+      - { series: 'waljet_problems{job="waljet", instance="a", part="webhooks", state="not seen"}', values: 1x20 }
     promql_expr_test:
       - expr: &problems count by (part) (ALERTS{alertstate="firing", alertname="WaljetProblem"})
         eval_time: 14m
@@ -179,7 +181,6 @@ tests:
           - { labels: '{part="outbox"}', value: 6 }
           - { labels: '{part="timers"}', value: 2 }
           - { labels: '{part="consumer"}', value: 2 }
-          - { labels: '{part="durable consumer"}', value: 1 }
           - { labels: '{part="webhooks"}', value: 4 }
           - { labels: '{part="target"}', value: 2 }
 
