@@ -27,6 +27,7 @@ mod outcome;
 pub mod overview;
 mod part_status;
 mod problem;
+pub mod problem_counts;
 mod proposed_columns;
 mod redaction;
 pub mod repair;

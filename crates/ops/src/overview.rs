@@ -6,7 +6,6 @@
 
 mod caches;
 mod metrics;
-mod problem_counts;
 mod rules;
 
 use std::sync::Arc;

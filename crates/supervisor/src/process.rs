@@ -21,6 +21,7 @@ use waljet_ops::Caller;
 use waljet_ops::consumers::ConsumersStatus;
 use waljet_ops::init::StepReporter;
 use waljet_ops::overview::{Overview, StatusCaches};
+use waljet_ops::problem_counts::ProblemTracker;
 use waljet_ops::targets::WebhooksStatus;
 use waljet_pipeline::{Paused, RelayComponent, StatusHistory};
 use waljet_relay::assemble::RelayStatus;
@@ -71,6 +72,7 @@ pub struct RunningProcess {
     companions: CompanionHandles,
     /// The cached status of the consumers and targets, as read from the servers.
     samples: StatusCaches,
+    problems: ProblemTracker,
     /// The log of rejected admin requests, for a process without a relay.
     refusals: StatusHistory,
 }
@@ -151,7 +153,8 @@ impl RunningProcess {
             MainPart::Relay(_) => StatusCaches::of_relay(&config, &[]),
             MainPart::Dispatcher(_) | MainPart::Deliverer(_) => StatusCaches::on_demand(&config),
         };
-        Self { config, main, companions, samples, refusals: StatusHistory::new(now) }
+        let problems = ProblemTracker::new(&config);
+        Self { config, main, companions, samples, problems, refusals: StatusHistory::new(now) }
     }
 
     /// Returns the deliverer, whether it is the main part or co-located with the relay.
@@ -274,6 +277,7 @@ impl RunningProcess {
             TextEncoder::new().encode_utf8(&families, &mut text)?;
             if let Some(relay) = self.relay() {
                 self.samples.write_metrics(&relay.views(), &mut text).await;
+                self.problems.write_metrics(&relay.views(), &mut text);
             }
             Ok(text)
         })

@@ -14,7 +14,6 @@ use waljet_relay::assemble::RelayStatus;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::source::is_read;
 
-use super::problem_counts::ProblemTracker;
 use crate::cache::{Cache, RefreshSchedule, SampleReader};
 use crate::consumers::status_tracker::{ConsumerStatusTracker, ConsumersStatus};
 use crate::running_relay;
@@ -29,7 +28,6 @@ pub struct StatusCaches {
     pub(crate) consumers: ConsumerStatusTracker,
     pub(crate) targets: TargetStatusTracker,
     pub(crate) timers: TimerStatusTracker,
-    pub(super) problems: ProblemTracker,
 }
 
 impl StatusCaches {
@@ -57,8 +55,7 @@ impl StatusCaches {
 
     fn start(config: &Arc<Config>, consumers: ConsumerStatusTracker, targets: TargetStatusTracker) -> Self {
         let (relay, durable) = (OtherRelay::cache(config), DurableReader::cache(config));
-        let (timers, problems) = (TimerStatusTracker::start(config), ProblemTracker::new(config));
-        Self { relay, durable, consumers, targets, timers, problems }
+        Self { relay, durable, consumers, targets, timers: TimerStatusTracker::start(config) }
     }
 }
 

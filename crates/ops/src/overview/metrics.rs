@@ -1,4 +1,4 @@
-//! The metrics that a relay exports about the other parts: consumers, durable consumers, timers and problems.
+//! The metrics that a relay exports about the other parts: consumers, durable consumers and timers.
 
 use std::time::Duration;
 
@@ -34,15 +34,14 @@ const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [
 ];
 
 impl StatusCaches {
-    /// Writes the metrics that a relay has about consumers, timers and problems.
+    /// Writes the metrics that a relay has about consumers and timers.
     pub async fn write_metrics(&self, relay: &StatusViews, text: &mut String) {
-        let Self { durable, consumers, timers, problems, .. } = self;
+        let Self { durable, consumers, timers, .. } = self;
         consumers.want_counts();
         let (stream, _) =
             tokio::join!(timeout(SCRAPE_TIMEOUT, durable.read()), timeout(SCRAPE_TIMEOUT, consumers.read_own()));
         consumers.write_metrics(text);
         timers.write_metrics(relay.has_timers(), text).await;
-        problems.write_metrics(relay, text);
         if let Ok(Ok(stream)) = stream {
             write_durable(stream, text);
         }

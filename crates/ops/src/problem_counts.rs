@@ -13,9 +13,9 @@ use waljet_fault::Fault;
 use waljet_relay::assemble::StatusViews;
 use waljet_relay::coverage;
 
-use super::Problem;
 use crate::cache::{Cache, RefreshSchedule, SampleReader};
 use crate::metrics::{Families, Metric};
+use crate::overview::{self, Problem};
 use crate::status::{NOT_CLEANED_UP, problems_of_outbox, recent_unsent_rows};
 
 /// The pause between two checks. `WaljetProblem` waits for several of them.
@@ -28,20 +28,20 @@ const METRICS: [Metric<u32>; 1] =
 type Counts = BTreeMap<(String, &'static str), u32>;
 
 /// Keeps the result of the latest check.
-pub(super) struct ProblemTracker {
+pub struct ProblemTracker {
     config: Arc<Config>,
     cache: OnceLock<Cache<Counts>>,
 }
 
 impl ProblemTracker {
     /// Creates a tracker that has not begun to check.
-    pub(super) fn new(config: &Arc<Config>) -> Self {
+    pub fn new(config: &Arc<Config>) -> Self {
         Self { config: Arc::clone(config), cache: OnceLock::new() }
     }
 
     /// Appends the metric. A relay that is not ready leaves out the result of the checks: either it is a standby, or
     /// its own fault is the one to fix first.
-    pub(super) fn write_metrics(&self, relay: &StatusViews, text: &mut String) {
+    pub fn write_metrics(&self, relay: &StatusViews, text: &mut String) {
         let mut families = Families::new(&METRICS);
         families.add(&[("part", "outbox"), ("state", NOT_CLEANED_UP)], &u32::from(relay.has_cleanup_fault()));
         if relay.snapshot().pipeline.ready
@@ -78,7 +78,7 @@ impl SampleReader for ProblemReader {
             config.relay = *relay;
         }
         problems.extend(Box::pin(problems_of_outbox(&config.relay)).await);
-        problems.extend(super::problems(&config).await.map(|outcome| outcome.report).unwrap_or_default());
+        problems.extend(overview::problems(&config).await.map(|outcome| outcome.report).unwrap_or_default());
         Ok(count_by_state(&problems))
     }
 }
