@@ -149,7 +149,10 @@ RELAYS = {
     ),
     "no id, repeated payloads": Relay(
         lambda r: (f"shop.{r['aggregate_type']}.{r['event_type']}", {"Key": r["aggregate_id"]}, r["payload"]),
-        row=lambda n: event(n, payload=json.dumps({"ok": n % 2 == 0})),
+        # The unsent row 13 looks like row 7, and is closer in time to that row's message.
+        row=lambda n: event(
+            n, payload=json.dumps({"ok": n % 2 == 0}), created_at=datetime.now(UTC) + timedelta(minutes=n - 12)
+        ),
     ),
     "subject begins with a column": Relay(
         lambda r: (f"{r['aggregate_type']}.{r['event_type']}", {"Nats-Msg-Id": str(r["id"])}, r["payload"]),

@@ -213,12 +213,15 @@ impl<'a> Candidates<'a> {
         let mut best_scores: HashMap<_, usize> = HashMap::new();
         for (number, Candidate { message, contents, .. }) in self.0.iter().enumerate().rev() {
             let found = indexes.iter().enumerate().flat_map(|(table, index)| index.matches(table, number, contents));
-            // On equal scores, prefer a row not yet matched on this subject, then the one closest in time.
+            // On equal scores, prefer a row not yet matched on this subject, then one that was inserted before the
+            // message, then the one closest in time.
             let best = found.max_by_key(|found| {
                 let is_unmatched = !best_scores.contains_key(&(&message.subject, found.row));
-                let created = indexes[found.row.table].rows[found.row.index].created;
+                let RowDigests { created, is_unsent, .. } = indexes[found.row.table].rows[found.row.index];
+                // Neither sign is enough alone: the two servers' clocks differ, and a poller marks a row after sending.
+                let is_later = is_unsent && created.is_none_or(|created| created > message.time);
                 let closeness = created.map(|created| Reverse(message.time.0.abs_diff(created.0)));
-                (found.score, is_unmatched, closeness, found.row)
+                (found.score, is_unmatched, !is_later, closeness, found.row)
             });
             let Some(best) = best else { continue };
             // The row may already have a message on this subject. Keep this one too only if it has the row's id (a true
