@@ -4,11 +4,9 @@
 use std::sync::Arc;
 
 use waljet_event::Lsn;
-use waljet_fault::Remedy::CatchUp;
-use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint};
+use waljet_fault::Fault;
 use waljet_job::{Failure, Progress, Shutdown};
-use waljet_pipeline::error::{DROP_SLOT_WARNING, PUBLICATION_MISSING, SLOT_INVALIDATED};
+use waljet_pipeline::error::PUBLICATION_MISSING;
 use waljet_pipeline::restore::catch_up::{KeptSlot, Pass, PassStore, Passed, Passes};
 use waljet_postgres::ReplaySource;
 use waljet_postgres::error::CATCH_UP;
@@ -71,18 +69,7 @@ impl PassPublisher<'_> {
             Err(failure) if slot.goes_past && failure.faults.iter().all(|fault| fault.code == PUBLICATION_MISSING) => {
                 Ok(Passed::Blocked)
             }
-            Err(mut failure) => {
-                // A slot that skips transactions looks intact, so every further catch-up would keep it.
-                for fault in failure.faults.iter_mut().filter(|fault| fault.code == SLOT_INVALIDATED) {
-                    let drop = command("slot drop --yes");
-                    fault.set_advice(Some(hint!(
-                        "drop the slot ({DROP_SLOT_WARNING}): {}, then run {}",
-                        drop,
-                        CatchUp
-                    )));
-                }
-                Err(failure)
-            }
+            Err(failure) => Err(failure),
         }
     }
 }

@@ -6,7 +6,10 @@
 //! position. It reports that only in messages of the level `LOG`, which the session therefore asks for.
 
 use waljet_event::Lsn;
-use waljet_fault::Fault;
+use waljet_fault::Remedy::CatchUp;
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::connect::server_error::ServerError;
 use crate::error::SLOT_INVALIDATED;
@@ -52,7 +55,13 @@ impl ConsistentPoint {
              them; this happens if the slot was copied to a standby shortly before a failover",
             self.start
         );
-        Err(Fault::new(SLOT_INVALIDATED, what))
+        // The relay's own stream stores the gap and has another hint. To a catch-up, the slot looks intact each time.
+        let hint = hint!(
+            "a replay has to begin later; to finish a catch-up, drop the slot ({DROP_SLOT_WARNING}): {}, then run {}",
+            command("slot drop --yes"),
+            CatchUp
+        );
+        Err(Fault::new(SLOT_INVALIDATED, what).hint(hint))
     }
 }
 
