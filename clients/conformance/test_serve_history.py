@@ -131,6 +131,13 @@ def test_deleted_messages_and_rows_are_one_gap_for_a_consumer_and_stop_no_target
     serve.wait_until("to report the gap", lambda: "has lost messages 21 to 50" in serve.log.read_text())
     assert shop.count("effect WHERE version > 2") == 0
     shop.wait_for_rows("waljet.consumer_dispatch WHERE gap IS NOT NULL", 1)
+    # Each new owner has to read up to the gap again. Meanwhile, the gap must stay on record.
+    shop.sql("CREATE TABLE reported (gap text)")
+    shop.sql("""CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+        AS 'BEGIN INSERT INTO public.reported VALUES (NEW.gap); RETURN NULL; END'""")
+    shop.sql("CREATE TRIGGER note AFTER UPDATE OF gap ON waljet.consumer_dispatch FOR EACH ROW EXECUTE FUNCTION note()")
+    wait_for("three more reports", lambda: shop.count("reported") >= 3)
+    assert shop.count("reported WHERE gap IS NULL") == 0
     accepted = shop.waljet("consumers", "accept-gap", "billing", "--yes", "--json", beside=serve)
     assert '"missed": 20,' in accepted
     shop.check_effects("billing")

@@ -305,6 +305,10 @@ impl Dispatcher {
                 return Ok(OwnershipEnd::TakenOver);
             };
             let (jobs, now) = (table.unwrap_or_default().jobs, ownership.since.elapsed());
+            let gap_ahead = declaration
+                .gap
+                .as_ref()
+                .and_then(|id| Some((id.clone(), service.end_of_open_gap(id, takeover.created)?)));
             let initial_state =
                 InitialState { declaration, handover, jobs, owner_lock: issuer.token, max_moved_events, now };
             let transport =
@@ -319,6 +323,7 @@ impl Dispatcher {
                 role,
                 results::ResultLog::new(service.name.clone()),
             );
+            workers.gap_ahead = gap_ahead;
             owners.add(&ownership);
             match service.own(ownership, &takeover, lanes, &mut workers).await? {
                 OwnershipEnd::UnsureType(declared) => Err(hints::unsure_type(&service.name, &declared)),

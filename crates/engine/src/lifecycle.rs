@@ -386,9 +386,13 @@ impl ConsumerService {
 
     /// Returns whether the loss of removed messages up to this sequence was accepted.
     pub(crate) fn accepts_removed(&self, created: i64, sequence: u64) -> bool {
-        // An accepted id counts only if it is the `removed_id` for this stream. Its last number is the end of the loss.
-        let end_of = |id: &String| id.rsplit('-').next()?.parse().ok().filter(|end| *id == removed_id(created, *end));
-        self.accepted.iter().filter_map(end_of).any(|end: u64| end >= sequence)
+        self.accepted.iter().filter_map(|id| end_of_removed(id, created)).any(|end| end >= sequence)
+    }
+
+    /// Returns the last sequence of a gap in the middle of the stream. `None` if it is accepted or of another kind.
+    #[must_use]
+    pub fn end_of_open_gap(&self, id: &str, created: i64) -> Option<u64> {
+        end_of_removed(id, created).filter(|end| !self.accepts_removed(created, *end))
     }
 
     /// Reports a gap. It has an id only if the consumer's position is known to be affected.
@@ -414,6 +418,11 @@ impl ConsumerService {
 #[must_use]
 pub fn removed_id(created: i64, to: u64) -> String {
     format!("removed-{created}-{to}")
+}
+
+/// Returns the end of the loss if `id` is a [`removed_id`] for the stream that was `created` at this time.
+fn end_of_removed(id: &str, created: i64) -> Option<u64> {
+    id.rsplit('-').next()?.parse().ok().filter(|end| id == removed_id(created, *end))
 }
 
 /// Returns the id of a gap, so that accepting one gap does not accept any other.

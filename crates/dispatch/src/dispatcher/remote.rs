@@ -77,6 +77,9 @@ pub(super) struct RemoteWorkers {
     last_report: Option<ComparedStatus>,
     /// The status that still has to be written to the database.
     unwritten_status: Option<OwnerStatus>,
+    /// The id and the last sequence of the gap at which the previous owner has stopped. It stays in the report until
+    /// this owner has read past it, so that an operator can accept it at any moment.
+    pub(super) gap_ahead: Option<(String, u64)>,
     /// Set at each tick: it is time to terminate the transactions of abandoned tasks.
     is_sweep_due: bool,
     /// The watched tasks that wait for the next handover write, and those that wait for the write in progress.
@@ -137,6 +140,7 @@ impl RemoteWorkers {
             is_outdated: false,
             last_report: None,
             unwritten_status: None,
+            gap_ahead: None,
             is_sweep_due: false,
             awaiting_handover: Vec::new(),
             being_written: Vec::new(),
@@ -266,7 +270,8 @@ impl RemoteWorkers {
         for handler in &mut status.report.handlers {
             handler.paused_until = handler.pause_end.map(|end| self.ownership.date_of(end).0);
         }
-        if self.last_report != report {
+        let has_passed_gap = self.gap_ahead.take_if(|(_, end)| lanes.last_read() >= *end).is_some();
+        if self.last_report != report || has_passed_gap {
             log_breaker_changes(self.last_report.as_ref().map(|before| &before.report), &status.report);
             self.last_report = report;
             self.unwritten_status = Some(status.clone());
@@ -328,7 +333,7 @@ impl RemoteWorkers {
         self.unwritten_status.take().map(|status| DbJob::Report {
             owned: self.transport.issuer.owned,
             status,
-            gap: None,
+            gap: self.gap_ahead.as_ref().map(|(id, _)| id.clone()),
         })
     }
 
