@@ -99,11 +99,11 @@ mod tests {
     }
 
     #[test]
-    fn any_other_system_downloads_the_tested_release() {
+    fn any_other_system_downloads_the_bundled_release() {
         for os_release in ["", "ID=\"rhel\"", "ID=ubuntu\nVERSION_ID=\"22.04\"", "ID=debian\nVERSION_ID=\"11\""] {
             let command = linux(os_release).command();
             assert!(command.contains(&format!("/nats-server-v{VERSION}-linux-arm64.tar.gz | sudo tar ")), "{command}");
         }
-        assert!(include_str!("../../../../tools/nats-newest.txt").contains(&format!("=={VERSION} ")));
+        assert!(include_str!("../../../../deploy/nats-server").contains(&format!("\nversion=v{VERSION}\n")));
     }
 }
