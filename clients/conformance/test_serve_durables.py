@@ -213,7 +213,9 @@ def test_a_standby_replaces_a_store_that_begins_after_a_new_consumer(shop: Insta
     assert receive(lead(standby), 2) == [6, 7]
 
 
-@pytest.mark.parametrize("server", ["WALJET_NATS_SERVER", "WALJET_OLD_NATS_SERVER"])
+@pytest.mark.parametrize(
+    "server", ["WALJET_NATS_SERVER", pytest.param("WALJET_OLD_NATS_SERVER", marks=pytest.mark.long)]
+)
 def test_each_kind_of_consumer_continues_at_its_position_on_any_server(shop: Installation, server: str) -> None:
     shop.variables["PATH"] = f"{program(server).parent}:/usr/bin:/bin"
 

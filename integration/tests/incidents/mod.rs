@@ -102,10 +102,10 @@ table! {
     },
     columns: {
         own_stream: (Newest, Own),
-        shared_stream_with_batches: (Newest, SharedWithBatches),
         shared_stream_without_batches: (Newest, SharedWithoutBatches),
     },
     long: {
+        shared_stream_with_batches: (Newest, SharedWithBatches),
         own_stream_on_an_old_server: (Old, Own),
         shared_stream_on_an_old_server: (Old, SharedWithoutBatches),
         own_stream_on_a_cluster: (Cluster, Own),

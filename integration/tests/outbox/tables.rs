@@ -222,11 +222,6 @@ async fn added_tables_wait_for_their_answer_with_a_slot() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn added_tables_wait_for_their_answer_with_polling() -> Result<()> {
-    added_tables_wait_for_their_answer("poll").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_is_empty_at_init_needs_no_answer_for_its_later_rows() -> Result<()> {
     for source in ["wal", "poll"] {
         let mut rig = with_tenants(source, &[]).await?;
@@ -412,5 +407,10 @@ mod long {
             has(&rig, &writers).await?;
         }
         Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn added_tables_wait_for_their_answer_with_polling() -> Result<()> {
+        added_tables_wait_for_their_answer("poll").await
     }
 }

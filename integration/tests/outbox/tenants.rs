@@ -226,11 +226,6 @@ async fn tenants_come_and_go_with_a_slot() -> Result<()> {
     tenants_come_and_go("wal").await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn tenants_come_and_go_with_polling() -> Result<()> {
-    tenants_come_and_go("poll").await
-}
-
 mod long {
     use std::convert::Infallible;
 
@@ -286,5 +281,10 @@ mod long {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_thousand_tenants_fit_into_64_mib_with_polling() -> Result<()> {
         a_thousand_tenants_fit_into_64_mib("poll").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tenants_come_and_go_with_polling() -> Result<()> {
+        tenants_come_and_go("poll").await
     }
 }
