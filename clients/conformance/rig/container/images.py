@@ -100,8 +100,10 @@ def _build_compilers(engine: ContainerEngine) -> None:
     (rust / "prebuilt/libraries").mkdir(parents=True)
     # Each layer with a debug build would be several times larger.
     subprocess.run(["strip", "-o", rust / "prebuilt/waljet", waljet], check=True)
-    for library in re.findall(r"\s/(\S+)", subprocess.run(["ldd", waljet], capture_output=True, text=True).stdout):
-        _copy(Path("/", library), rust / "prebuilt/libraries" / library)
+    linked = subprocess.run(["ldd", waljet], capture_output=True, text=True).stdout
+    for name, library in re.findall(r"(?:(\S+) =>)?\s/(\S+)", linked):
+        # The image has no ld.so.cache, so a library must be in a default folder. Only the loader keeps its path.
+        _copy(Path("/", library), rust / "prebuilt/libraries" / (f"usr/lib/{name}" if name else library))
     _commit(engine, images["rust"], BASE_IMAGE, rust)
 
     go = engine.directory / "go"
