@@ -73,14 +73,14 @@ class ComposeProject:
     def __init__(self, engine: ContainerEngine, directory: Path = ROOT, options: str = "", **variables: str) -> None:
         self.engine, self._directory, self._options, self._variables = engine, directory, options, variables
 
-    def shell(self, script: str) -> str:
+    def shell(self, script: str, code: int = 0) -> str:
         # With Podman, Compose would replace unchanged containers, and stop them without a grace period.
         script = script.replace(" up ", " up --no-recreate ").replace(" stop ", f" stop --timeout {STOP_TIMEOUT} ")
         with self.engine.running_health_checks():
-            return self.engine.run(script, cwd=self._directory, code=0, **self._variables)
+            return self.engine.run(script, cwd=self._directory, code=code, **self._variables)
 
-    def compose(self, arguments: str) -> str:
-        return self.shell(f"docker compose {self._options} {arguments}")
+    def compose(self, arguments: str, code: int = 0) -> str:
+        return self.shell(f"docker compose {self._options} {arguments}", code)
 
     def stop(self, services: str = "") -> None:
         """Ctrl-C does the same."""
@@ -192,7 +192,7 @@ def test_compose_runs_the_servers_for_a_relay_on_the_host(engine: ContainerEngin
         project.lose_volume("postgres")
         project.shell(up)
         relay.stop()
-        assert waljet("init").wait() == 0
+        assert waljet("init").wait() == GAP
         events.commit()
         relay.start()
         assert relay.wait() == GAP
@@ -245,8 +245,8 @@ def test_compose_runs_the_demo(engine: ContainerEngine) -> None:
     events.compare("a stop of the producer")
     events.of_lost_databases = events.committed()
     project.lose_volume("postgres")
-    project.compose("up -d")
-    wait_for("the relay to stop", lambda: "stream-not-of-this-database" in logs("relay"))
+    project.compose("up -d", code=1)
+    assert "stream-not-of-this-database" in logs("init")
     project.shell(repair.replace("--yes", "--yes --accept-gap"))
     compare("the loss of the postgres volume")
 
@@ -305,7 +305,8 @@ def test_check_passes_in_each_pod(engine: ContainerEngine, own_servers: dict[str
         f"docker run --rm {servers} waljet init --with {parts} --grant-to waljet", cwd=ROOT, code=0, **own_servers
     )
 
-    configuration = config_map(with_webhooks=with_webhooks).replace("nats.example", OWN_ADDRESS)
+    # These servers have no certificates.
+    configuration = config_map(with_webhooks=with_webhooks).replace("tls://nats.example", f"nats://{OWN_ADDRESS}")
     configuration = re.sub(r'db\.example[^"]*', f"{OWN_ADDRESS}:5432/postgres", configuration)
     objects = {
         "configmap/waljet": {"waljet.toml": configuration},
