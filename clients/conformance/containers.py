@@ -192,8 +192,8 @@ def test_compose_runs_the_servers_for_a_relay_on_the_host(engine: ContainerEngin
         project.lose_volume("postgres")
         project.shell(up)
         relay.stop()
+        # It leaves no slot, so any event until the repair would be part of the accepted gap.
         assert waljet("init").wait() == GAP
-        events.commit()
         relay.start()
         assert relay.wait() == GAP
         assert waljet("repair", "--yes", "--accept-gap").wait() == 0

@@ -200,7 +200,10 @@ def private_engine() -> Iterator[ContainerEngine]:
 
 @contextlib.contextmanager
 def _empty_resolver() -> Iterator[None]:
-    """Responds to each query with NXDOMAIN, so that the name of a stopped container fails without a timeout."""
+    """Refuses each query, as a stand-in for the host's resolver.
+
+    Podman 4.3 lists it in each container after its own, and musl asks both at once. NXDOMAIN could win that race.
+    """
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind((OWN_ADDRESS, 53))
 
@@ -210,7 +213,7 @@ def _empty_resolver() -> Iterator[None]:
                 if not query:
                     return
                 with contextlib.suppress(OSError):
-                    server.sendto(query[:2] + b"\x81\x83" + query[4:], client)
+                    server.sendto(query[:2] + b"\x81\x85" + query[4:], client)
 
         thread = threading.Thread(target=respond)
         thread.start()
