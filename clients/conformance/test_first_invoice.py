@@ -1,6 +1,5 @@
 """The README's way to the first invoice, with the packages of a release. They have the program of this run."""
 
-import re
 import subprocess
 import sys
 import tarfile
@@ -70,5 +69,5 @@ def test_both_packages_have_the_tested_nats_server_with_its_licence(release: Pat
             assert expected <= {Path(name).name for name in names}
         server = Path(for_pip.extract(next(n for n in for_pip.namelist() if n.endswith("/nats-server")), tmp_path))
     server.chmod(0o755)
-    [tested] = re.findall(r"==(\S+)", (ROOT / "tools/nats-newest.txt").read_text())
-    assert subprocess.check_output([server, "--version"], text=True) == f"nats-server: v{tested}\n"
+    tested = subprocess.check_output([program("WALJET_NATS_SERVER"), "--version"], text=True)
+    assert subprocess.check_output([server, "--version"], text=True) == tested

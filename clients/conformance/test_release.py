@@ -29,8 +29,8 @@ def go() -> None:
 
 
 def check_contents(nats_server: Path, documents: Path) -> None:
-    [tested] = re.findall(r"==(\S+)", (ROOT / "tools/nats-newest.txt").read_text())
-    assert subprocess.check_output([nats_server, "--version"], text=True) == f"nats-server: v{tested}\n"
+    tested = subprocess.check_output([program("WALJET_NATS_SERVER"), "--version"], text=True)
+    assert subprocess.check_output([nats_server, "--version"], text=True) == tested
     assert {file.name for file in documents.glob("LICENSE*")} == LICENCES
     assert "musl as a whole is licensed" in (documents / "LICENSES-THIRD-PARTY.txt").read_text()
     assert "musl" in [part["name"] for part in json.loads((documents / "waljet.cdx.json").read_text())["components"]]
