@@ -59,6 +59,20 @@ async fn a_loss_that_nats_shows_as_deletions_is_reported_and_the_printed_repair_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_late_repair_of_a_hole_is_complete_if_there_are_no_durable_consumers() -> Result<()> {
+    let mut rig = with_ten_events().await?;
+    until_true(&rig, "SELECT durable_consumers_at IS NOT NULL FROM waljet.journal").await?;
+    rig.relay()?.terminate(LIMIT)?;
+    broker(&rig).await?.get_stream(STREAM).await?.delete_message(5).await?;
+    rig.nats.restart().await?;
+    until_status_says(&rig, "waljet repair --yes --replace-stream").await?;
+    sql_on(&rig, "UPDATE waljet.journal SET durable_consumers_at = durable_consumers_at - interval '5 min'").await?;
+    repair(&rig, &["--replace-stream"]).await?;
+    assert_eq!(rig.stored().await?, 10);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn removals_that_no_relay_has_seen_are_reported_until_they_are_accepted() -> Result<()> {
     let mut rig = with_ten_events().await?;
     // The cleanup needs a snapshot, which the first checkpoints may lack.

@@ -106,7 +106,8 @@ impl Repair {
             }
             (None, Ok(_)) => {}
         }
-        if record.is_ok()
+        // A hole freezes the record. Its age does not matter if it is empty, and NATS has listed any newer consumer.
+        if record.is_ok_and(|record| present.is_none() || !record.consumers.is_empty())
             && let Some(seconds) = durables::uncertainty(relay).await?
         {
             self.loses_consumers = true;
