@@ -305,10 +305,7 @@ impl Dispatcher {
                 return Ok(OwnershipEnd::TakenOver);
             };
             let (jobs, now) = (table.unwrap_or_default().jobs, ownership.since.elapsed());
-            let gap_ahead = declaration
-                .gap
-                .as_ref()
-                .and_then(|id| Some((id.clone(), service.end_of_open_gap(id, takeover.created)?)));
+            let previous_gap = declaration.gap.clone();
             let initial_state =
                 InitialState { declaration, handover, jobs, owner_lock: issuer.token, max_moved_events, now };
             let transport =
@@ -318,12 +315,11 @@ impl Dispatcher {
                 transport,
                 Dispatch::new(&mut lanes, initial_state),
                 Arc::clone(&ownership),
-                (&service, takeover.created),
+                (&service, takeover.created, previous_gap),
                 (latest_declaration.clone(), changes, stop_reason.clone()),
                 role,
                 results::ResultLog::new(service.name.clone()),
             );
-            workers.gap_ahead = gap_ahead;
             owners.add(&ownership);
             match service.own(ownership, &takeover, lanes, &mut workers).await? {
                 OwnershipEnd::UnsureType(declared) => Err(hints::unsure_type(&service.name, &declared)),

@@ -79,7 +79,7 @@ pub(super) struct RemoteWorkers {
     unwritten_status: Option<OwnerStatus>,
     /// The id and the last sequence of the gap at which the previous owner has stopped. It stays in the report until
     /// this owner has read past it, so that an operator can accept it at any moment.
-    pub(super) gap_ahead: Option<(String, u64)>,
+    gap_ahead: Option<(String, u64)>,
     /// Set at each tick: it is time to terminate the transactions of abandoned tasks.
     is_sweep_due: bool,
     /// The watched tasks that wait for the next handover write, and those that wait for the write in progress.
@@ -105,7 +105,7 @@ impl RemoteWorkers {
         transport: WorkerTransport,
         rules: Dispatch<Event>,
         ownership: Arc<Ownership>,
-        (service, created): (&ConsumerService, i64),
+        (service, created, previous_gap): (&ConsumerService, i64, Option<String>),
         (consumer, changes, stop_reason): (
             watch::Receiver<DeclaredConsumer>,
             watch::Receiver<()>,
@@ -140,7 +140,7 @@ impl RemoteWorkers {
             is_outdated: false,
             last_report: None,
             unwritten_status: None,
-            gap_ahead: None,
+            gap_ahead: previous_gap.and_then(|id| service.end_of_open_gap(&id, created).map(|end| (id, end))),
             is_sweep_due: false,
             awaiting_handover: Vec::new(),
             being_written: Vec::new(),
