@@ -192,8 +192,10 @@ def test_compose_runs_the_servers_for_a_relay_on_the_host(engine: ContainerEngin
         project.lose_volume("postgres")
         project.shell(up)
         relay.stop()
-        # It leaves no slot, so any event until the repair would be part of the accepted gap.
         assert waljet("init").wait() == GAP
+        # init has stopped before the slot. Without one, these events would be part of the accepted gap.
+        assert waljet("slot", "create").wait() == 0
+        events.commit()
         relay.start()
         assert relay.wait() == GAP
         assert waljet("repair", "--yes", "--accept-gap").wait() == 0
