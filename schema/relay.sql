@@ -285,16 +285,18 @@ COMMENT ON TABLE waljet.earlier_rows IS 'The hashed ids of the rows that the rel
 COMMENT ON COLUMN waljet.earlier_rows.bucket IS 'The last 16 bits of these hashes.';
 
 CREATE TABLE waljet.covered_table (
-    slot         text        NOT NULL,
-    outbox_name  text        NOT NULL,
-    outbox       oid         NOT NULL,
-    state        text        NOT NULL,
-    not_before   pg_lsn,
-    searched_at  timestamptz,
-    searched_xid xid8,
-    id_name      text,
-    key_scope    text,
-    PRIMARY KEY (slot, outbox_name)
+    slot          text        NOT NULL,
+    outbox_name   text        NOT NULL,
+    outbox        oid         NOT NULL,
+    state         text        NOT NULL,
+    not_before    pg_lsn,
+    searched_at   timestamptz,
+    searched_xid  xid8,
+    id_name       text,
+    key_scope     text,
+    PRIMARY KEY (slot, outbox_name),
+
+    copy_began_at timestamptz
 );
 COMMENT ON TABLE waljet.covered_table IS 'The outbox tables and the patterns of a relay that has several tables.';
 COMMENT ON COLUMN waljet.covered_table.outbox IS 'The OID by which the checkpoint lists the table. It stays after the table was dropped.';
@@ -304,6 +306,7 @@ COMMENT ON COLUMN waljet.covered_table.searched_at IS 'The last search for a pat
 COMMENT ON COLUMN waljet.covered_table.searched_xid IS 'The first transaction that had not ended before that search.';
 COMMENT ON COLUMN waljet.covered_table.id_name IS 'For a table that has matched a pattern: the name in front of its numeric ids. No other table gets it.';
 COMMENT ON COLUMN waljet.covered_table.key_scope IS 'For such a table: what sets its ordering keys apart. NULL if it was configured by name before.';
+COMMENT ON COLUMN waljet.covered_table.copy_began_at IS 'When a relay began to publish the first rows of a new table. If it did not finish, a catch-up finds the rest.';
 
 CREATE TABLE waljet.commit_order (
     xid    xid8   NOT NULL,
@@ -516,7 +519,7 @@ $$;
 -- Each part of schema waljet states its version in a function like this one. Unlike a row, it is part of a dump of the
 -- schema alone, logical replication does not copy it, and every role can read it in the catalogue without running it.
 CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.7.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 11, '0.8.0' $$;
 
 -- ==== Triggers ====
 

@@ -34,6 +34,7 @@ pub static RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix
     "0051_earlier_rows",
     "0053_durable_consumers",
     "0054_low_watermark",
+    "0058_table_states",
 ]};
 
 /// The table and the functions with which an event takes effect once.
