@@ -10,6 +10,13 @@ use std::str::FromStr;
 pub struct Lsn(pub u64);
 
 impl Lsn {
+    /// Returns whether this is the commit LSN of rows that were read from the outbox table. It is then one byte before a
+    /// WAL record, and those begin at multiples of 8.
+    #[must_use]
+    pub const fn is_from_table(self) -> bool {
+        self.0 % 8 == 7
+    }
+
     /// `0/0`, which is not the position of any WAL record; PostgreSQL calls it `InvalidXLogRecPtr`.
     pub const ZERO: Self = Self(0);
 

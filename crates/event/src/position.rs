@@ -43,11 +43,10 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns whether the event was published from the outbox table. Its commit LSN is then one byte before a WAL
-    /// record, and those begin at multiples of 8.
+    /// Returns whether the event was published from the outbox table: see [`Lsn::is_from_table`].
     #[must_use]
     pub fn is_from_table(&self) -> bool {
-        self.commit_lsn.0 % 8 == 7
+        self.commit_lsn.is_from_table()
     }
 
     /// Returns whether a polling relay found the event. Its commit LSN is then two bytes before the end of the WAL at

@@ -23,7 +23,7 @@
 //! [`diagnosis`] finds out what is damaged, and plans its repair. [`restore`] has the main loop that executes the
 //! plan, and decides what a catch-up (publishing missing events from the tables) and a backfill publish, and what
 //! happens to the slot. [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the source for a database
-//! without a slot.
+//! without a slot, and [`tables`] lets tables come and go.
 //!
 //! The invariants:
 //!
@@ -66,6 +66,7 @@ mod sink;
 mod source;
 pub mod status;
 mod store_check;
+pub mod tables;
 pub mod temporary_file;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -18,6 +18,7 @@
 //! All I/O goes through [`LeaseStore`], [`Tables`] and [`StreamStateReader`]. They contain no logic, so that all rules
 //! can run in the simulation.
 
+mod copy;
 mod reader;
 mod servers;
 mod source;

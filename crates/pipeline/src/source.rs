@@ -12,6 +12,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple, Xid};
 
+use crate::tables::TableSet;
 use crate::{Confirmed, Identity, OutboundMessage, Resume};
 
 /// A source of committed changes.
@@ -26,6 +27,8 @@ use crate::{Confirmed, Identity, OutboundMessage, Resume};
 ///   called. It never reports a position that [`report`](Self::report) was not called with.
 /// - A [`Frame::Keepalive`] says that everything that was committed before its position was returned in earlier frames,
 ///   **and** that the publication contained the outbox table all the time.
+/// - A [`TABLES_CHANGED`](crate::error::TABLES_CHANGED) fault that may be retried asks for a new connection at once.
+///   It is routine, so it is neither logged nor shown.
 pub trait ChangeSource: Send {
     /// Connects, verifies that this is the expected server, and starts streaming. Replaces an existing connection.
     ///
@@ -86,6 +89,16 @@ pub trait ChangeSource: Send {
         false
     }
 
+    /// Tells the next [`connect`](Self::connect) which [settings](Identity::publication) the checkpoint has. A source
+    /// that can continue from them, although tables were added or removed, returns them as its own.
+    fn expect_publication(&mut self, _stored: Option<&str>) {}
+
+    /// Returns whether the source is in the middle of a new table's [first rows](crate::tables). A stop waits for the
+    /// rest, since the next relay would need a catch-up.
+    fn is_copying(&self) -> bool {
+        false
+    }
+
     /// Sets the position to report as flushed. It never goes back. Does not wait.
     fn report(&mut self, flushed: Lsn);
 
@@ -122,6 +135,8 @@ pub enum Frame {
         /// The bytes so far.
         bytes: usize,
     },
+    /// The tables that the source reads from here on.
+    Tables(Arc<TableSet>),
     /// An event whose message is made already. Only a replay has these, in the order of the stream.
     Event(Arc<OutboundMessage>),
 }

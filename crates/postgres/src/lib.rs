@@ -44,7 +44,7 @@ pub use connect::steps::Steps;
 pub use connect::url_list::split_urls;
 pub use error::CODES;
 pub use options::{
-    Messages, Moment, Patterns, Pending, PolledTable, SourceOptions, SourceTable, TableChanges, TableName,
+    Messages, Moment, NewTable, Patterns, Pending, PolledTable, SourceOptions, SourceTable, TableChanges, TableName,
     TablePattern, Unread,
 };
 pub use outbox::candidates::{by_shape, event_tables, outbox_tables};
@@ -90,6 +90,8 @@ pub use setup::slot::{Failover, SlotLifetime, SlotState};
 pub use setup::timers::{has_insert_policy, init_timers};
 pub use setup::{existing_slot, presence, provision, publication, risks, slot, standby, subscribers};
 pub use source::catch_up_lock::CatchUpLock;
+pub use source::finder::{FoundTables, TableFinder};
+pub use source::first_rows;
 pub use source::polling::PolledDatabase;
 pub use source::repair_lock::RepairLock;
 pub use source::replay::{

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
+use waljet_pipeline::tables::CopyPermit;
 use waljet_pipeline::{Columns, OutboxTable, TableIdentity};
 
 use crate::connect::options::ConnectOptions;
@@ -122,10 +123,25 @@ pub struct TablePattern {
 pub struct TableChanges {
     /// The tables that the relay leaves out.
     pub unread: Vec<(TableName, Unread)>,
-    /// The tables that the relay reads, but whose rows the checkpoint says nothing about. A catch-up publishes them.
+    /// The tables that the relay reads, but whose rows the checkpoint says nothing about.
     pub pending: Vec<(TableName, Pending)>,
+    /// Those pending tables whose first rows a running relay can copy on this server. The others need a catch-up.
+    pub permits: Vec<NewTable>,
+    /// The tables that were dropped or have left their pattern, and that the checkpoint may still list.
+    pub gone: Vec<Oid>,
     /// The dropped tables with their former OIDs, under which the WAL may still have events.
     pub dropped: Vec<(SourceTable, Oid)>,
+}
+
+/// A table that is read, and that the checkpoint does not cover.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewTable {
+    /// Its name.
+    pub name: TableName,
+    /// Its OID.
+    pub oid: Oid,
+    /// Which of its rows may be published.
+    pub permit: CopyPermit,
 }
 
 /// Why the relay leaves a configured table out.
@@ -296,6 +312,13 @@ impl SourceOptions {
     pub fn polling(mut self, tables: Vec<PolledTable>) -> Self {
         self.connect.pooled = true;
         Self { polled: Some(tables), ..self }
+    }
+
+    /// Returns whether both options read the same tables under the same names, and leave out the same ones.
+    #[must_use]
+    pub fn reads_same_tables(&self, other: &Self) -> bool {
+        self.patterns.matched == other.patterns.matched
+            && self.tables.iter().map(|table| &table.name).eq(other.tables.iter().map(|table| &table.name))
     }
 
     /// Returns the outbox tables as a [relation](TableName::listed).

@@ -2,6 +2,8 @@
 //! polling. Also the advisory locks that coordinate these sources across processes.
 
 pub(crate) mod catch_up_lock;
+pub(crate) mod finder;
+pub mod first_rows;
 pub(crate) mod polling;
 pub(crate) mod repair_lock;
 pub(crate) mod replay;

@@ -92,6 +92,11 @@ pub(crate) fn suffixed(table: &str, suffix: &str) -> String {
     format!("{}{suffix}", table.get(..end).unwrap_or(table))
 }
 
+/// Returns an SQL array of OIDs.
+pub(crate) fn oid_array(oids: &[waljet_pgoutput::Oid]) -> String {
+    format!("'{{{}}}'::oid[]", Vec::from_iter(oids.iter().map(ToString::to_string)).join(","))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -29,6 +29,7 @@ pub use self::views::{RelayStatus, StatusViews};
 use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
 pub use crate::fault_summary::FaultSummary;
+use crate::live_tables::LiveTables;
 use crate::metrics::RelayMetrics;
 use crate::process_state::ProcessState;
 use crate::source::{FiniteSource, RelaySource};
@@ -53,11 +54,22 @@ pub enum Gap {
 
 /// Builds a relay without connecting to any server.
 pub fn assemble(config: &RelayOptions, gap: Gap, process: &ProcessState) -> Result<AssembledRelay, Fault> {
-    let (source, watch, store) = RelaySource::new(config);
+    assemble_following(config, None, gap, process)
+}
+
+/// Like [`assemble`], for a relay whose tables come and go while it runs.
+pub(crate) fn assemble_following(
+    config: &RelayOptions,
+    tables: Option<&Arc<LiveTables>>,
+    gap: Gap,
+    process: &ProcessState,
+) -> Result<AssembledRelay, Fault> {
+    let (source, watch, store) = RelaySource::new(config, tables);
     let source = if gap == Gap::Accept { source.accepting_gap() } else { source };
     let shared = Some(source.shared_connection());
     let replays = source.replays().watch();
-    assemble_with(config, RelayParts { source, watch, store, shared, replays, run: RunMode::Continuous }, gap, process)
+    let (tables, run) = (tables.cloned(), RunMode::Continuous);
+    assemble_with(config, RelayParts { source, watch, store, shared, replays, tables, run }, gap, process)
 }
 
 /// Like [`assemble`], for a catch-up or a replay.
@@ -71,7 +83,12 @@ pub(crate) fn assemble_finite(
     // A finite source reports no state, and takes no part in the handshake with replays: both values stay constant.
     let watch = watch::channel(SourceState::default()).1;
     let replays = watch::channel(false).1;
-    assemble_with(config, RelayParts { source, watch, store, shared: None, replays, run }, Gap::Refuse, process)
+    assemble_with(
+        config,
+        RelayParts { source, watch, store, shared: None, replays, tables: None, run },
+        Gap::Refuse,
+        process,
+    )
 }
 
 /// What a relay is started for.
@@ -114,6 +131,8 @@ struct RelayParts<S> {
     shared: Option<SharedConnection>,
     /// Whether a replay is publishing to the same stream at the moment.
     replays: watch::Receiver<bool>,
+    /// The tables, if they come and go.
+    tables: Option<Arc<LiveTables>>,
     /// The kind of run.
     run: RunMode,
 }
@@ -144,7 +163,8 @@ fn assemble_with<S: ChangeSource>(
     let is_catch_up = matches!(parts.run, RunMode::CatchUp);
     let is_replay = matches!(parts.run, RunMode::Copy { .. });
     // A replay does not write the journal. The running relay records the replay's copies.
-    let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| !is_replay);
+    let recorder = journal::recorder((config, parts.tables.as_ref()), parts.shared, sink.stream_of_journal())
+        .filter(|_| !is_replay);
     if let Some(cache) = recorder.as_ref().and_then(Recorder::cache) {
         cache.trust_clients_until(process.consumers_restored_at());
     }

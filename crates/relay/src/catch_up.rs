@@ -11,6 +11,7 @@ mod backend;
 mod forecast;
 pub(crate) mod owner;
 mod passes;
+pub(crate) mod row_filters;
 mod rows;
 
 use std::sync::Arc;

@@ -52,8 +52,9 @@ pub fn narrow(config: &RelayOptions) -> Call<'_, Result<RelayOptions, Fault>> {
 /// Returns the options without the unread tables. If no table would be left and there is no pattern, all stay, and the
 /// source reports them.
 pub fn narrowed(config: &RelayOptions, changes: TableChanges) -> RelayOptions {
-    let (mut config, TableChanges { unread, pending, dropped }) = (config.clone(), changes);
-    config.source.changes.pending = pending;
+    let (mut config, TableChanges { unread, pending, permits, gone, dropped }) = (config.clone(), changes);
+    (config.source.changes.pending, config.source.changes.permits) = (pending, permits);
+    config.source.changes.gone.extend(gone);
     if has_nothing_to_read(&config, &unread) {
         return config;
     }
@@ -87,21 +88,6 @@ pub fn without(config: &RelayOptions, changes: &TableChanges, reasons: &[Unread]
     let mut changes = changes.clone();
     changes.unread.retain(|(_, reason)| reasons.contains(reason));
     narrowed(config, changes)
-}
-
-/// Returns the options without the tables that match a pattern and are covered already.
-pub fn without_known_matches(config: &RelayOptions) -> RelayOptions {
-    let source = &config.source;
-    let is_known = |name: &&TableName| source.patterns.matched.contains_key(*name) && !source.changes.is_pending(name);
-    let known = source.tables.iter().map(|table| &table.name).filter(is_known);
-    // One of them stays, since some checks treat a relay without tables differently.
-    let unread: Vec<_> = known.skip(1).map(|name| (name.clone(), Unread::Dropped)).collect();
-    if unread.is_empty() {
-        return config.clone();
-    }
-    let mut fewer = narrowed(config, TableChanges { unread, ..TableChanges::default() });
-    fewer.source.changes = source.changes.clone();
-    fewer
 }
 
 /// Returns why each unread table is left out.

@@ -20,6 +20,7 @@ mod retained;
 mod rows;
 mod spare;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use waljet_event::Timestamp;
@@ -44,6 +45,7 @@ pub use self::refill::accept_lost_messages;
 use self::retained::RetainedWal;
 pub(crate) use self::rows::Tables;
 pub use self::spare::{Filled, StandbyStream};
+use crate::live_tables::LiveTables;
 use crate::{Call, RelayOptions, RetentionMode, checkpoint};
 
 /// How long a transaction may take from a row's insert to its commit. Up to this, the row is sure to be kept as long as
@@ -66,12 +68,12 @@ pub(crate) fn deletes_expired_rows(config: &RelayOptions) -> bool {
 
 /// Returns the journal writer for a stream, unless the configuration disables the journal.
 pub(crate) fn recorder(
-    config: &RelayOptions,
+    (config, tables): (&RelayOptions, Option<&Arc<LiveTables>>),
     shared: Option<SharedConnection>,
     stream: StreamOfJournal,
 ) -> Option<Recorder> {
     let recorder = Recorder::new(table(config, shared)?, stream).with_id_rule(IdRule::of(&config.outbox));
-    Some(match cache::cache(config) {
+    Some(match cache::cache(config, tables) {
         Some(cache) => recorder.with_cache(cache),
         None => recorder,
     })

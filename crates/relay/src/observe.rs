@@ -17,7 +17,7 @@ use crate::broker::NatsStreamView;
 use crate::checkpoint::{self, RelayCheckpointStore};
 use crate::dead_letters::RelayDeadLetters;
 use crate::journal::{self, Restore};
-use crate::{Call, RelayOptions, durables};
+use crate::{Call, RelayOptions, coverage, durables};
 
 /// How much is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +53,14 @@ pub fn observe(config: &RelayOptions, depth: Depth) -> Call<'_, Facts> {
             Err(fault) if fault.code == CHECKPOINT_MISSING && fault.remedy != Remedy::Grant => Fact::Absent,
             loaded => loaded.into(),
         };
+        // Tables that come and go are no change of the publication.
+        if let (Fact::Known(now), Some(Some(stored))) =
+            (&mut facts.publication, facts.checkpoint.known().map(|stored| &stored.publication))
+            && coverage::applies(config)
+            && publication::has_same_covered_tables(source, stored, now)
+        {
+            now.clone_from(stored);
+        }
         if let Some(fault) = facts.checkpoint.fault().filter(|fault| fault.action == Action::Retry) {
             return Facts { stream: unread(fault), server: unread(fault), ..facts };
         }

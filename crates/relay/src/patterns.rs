@@ -63,6 +63,7 @@ pub fn without_matches(config: &RelayOptions) -> RelayOptions {
     outbox.unread.retain(|table| !names.contains_key(&table.to_string()));
     source.changes.unread.retain(|(name, _)| !matched.contains_key(name));
     source.changes.pending.retain(|(name, _)| !matched.contains_key(name));
+    source.changes.permits.retain(|new| !matched.contains_key(&new.name));
     config
 }
 

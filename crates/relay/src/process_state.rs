@@ -3,7 +3,7 @@
 //! A process may run several relays, one after the other: the first ends because events may be missing, the second
 //! publishes them from the outbox table, and then a normal relay follows.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -37,8 +37,6 @@ pub struct ProcessState {
     /// When durable consumers were last restored after NATS had lost the stream, as a `Timestamp`; 0 if never.
     consumers_restored_at: Arc<AtomicI64>,
     restored: Arc<Mutex<Restored>>,
-    /// The warnings of the checks before a start.
-    warnings: Arc<Mutex<HashSet<String>>>,
 }
 
 /// What the repair of a stream has found out only while it ran.
@@ -68,7 +66,6 @@ impl Default for ProcessState {
             started: now(),
             consumers_restored_at: Arc::default(),
             restored: Arc::default(),
-            warnings: Arc::default(),
         }
     }
 }
@@ -116,11 +113,6 @@ impl ProcessState {
 
     pub(crate) fn consumers_restored_at(&self) -> Timestamp {
         Timestamp(self.consumers_restored_at.load(Ordering::Relaxed))
-    }
-
-    /// Notes a warning of the checks, and returns whether this process has not had it before.
-    pub(crate) fn is_new_warning(&self, warning: &str) -> bool {
-        self.warnings.lock().unwrap_or_else(PoisonError::into_inner).insert(warning.to_owned())
     }
 
     pub(crate) fn restored(&self) -> MutexGuard<'_, Restored> {

@@ -27,8 +27,10 @@ use waljet_postgres::SharedControlConnection;
 pub use self::publishing::stopped_before_connecting;
 use self::repairing::RepairTarget;
 pub use self::repairing::repair;
+use self::tables::outdated_tables;
 use crate::assemble::{Gap, Refilling, StatusViews, assemble};
 use crate::drive::RunOutcome;
+use crate::live_tables::LiveTables;
 use crate::observe::{Depth, add_restoration, observe};
 use crate::process_state::{self, ProcessState};
 use crate::spans::Traces;
@@ -77,19 +79,18 @@ impl RelayHandle {
 }
 
 /// A relay that has not connected to anything yet.
+#[derive(Clone)]
 pub struct RelayService<'a> {
     config: &'a RelayOptions,
     on_gap: OnGap,
     /// Whether the main loop has run before. `OnGap::Accept` applies to the first run only.
-    has_started: AtomicBool,
+    has_started: Arc<AtomicBool>,
     /// The position at which to stop, if this relay runs for `waljet repair`.
     repair_target: Option<RepairTarget>,
     /// Whether the plan of `waljet repair` has said that the lost events get their old sequences.
     keeps_sequences: bool,
-    /// Whether the checks before a start have seen the tables of the patterns, apart from the new ones.
-    has_checked_tables: bool,
-    /// Whether the main loop was started again for a new table. It then ends as soon as it has caught up with that.
-    admits_tables: bool,
+    /// `None` if any change of the tables takes a catch-up, as in a repair.
+    tables: Option<Arc<LiveTables>>,
     process: ProcessState,
     handle: RelayHandle,
 }
@@ -99,7 +100,7 @@ impl<'a> RelayService<'a> {
     pub fn new(config: &'a RelayOptions, on_gap: OnGap) -> Result<Self, Fault> {
         let process = ProcessState::default();
         process.note(format!("waljet {} started", env!("CARGO_PKG_VERSION")));
-        Self::of_process(config, on_gap, process)
+        Ok(Self { tables: LiveTables::new(config), ..Self::of_process(config, on_gap, process)? })
     }
 
     fn of_process(config: &'a RelayOptions, on_gap: OnGap, process: ProcessState) -> Result<Self, Fault> {
@@ -107,14 +108,18 @@ impl<'a> RelayService<'a> {
         Ok(Self {
             config,
             on_gap,
-            has_started: AtomicBool::new(false),
+            has_started: Arc::default(),
             repair_target: None,
             keeps_sequences: false,
-            has_checked_tables: false,
-            admits_tables: false,
+            tables: None,
             process,
             handle,
         })
+    }
+
+    /// Returns the service for one step of the main loop, with the [tables](Self::current_tables) of that moment.
+    fn with<'b>(&'b self, current: Option<&'b RelayOptions>) -> RelayService<'b> {
+        RelayService { config: current.unwrap_or(self.config), ..self.clone() }
     }
 
     /// Reports the relay as idle while `other` runs. `other` gives the reason through [`StatusViews::set_idle`].
@@ -159,15 +164,7 @@ impl<'a> RelayService<'a> {
             has_journal: self.config.why_no_journal().is_none(),
             max_attempts: if self.repair_target.is_some() { repairing::MAX_ATTEMPTS } else { u32::MAX },
         };
-        let mut process = Process {
-            service: self,
-            shutdown,
-            traces,
-            reporter,
-            last_fault: None,
-            is_new_gap: false,
-            is_first_run: true,
-        };
+        let mut process = Process { service: self, shutdown, traces, reporter, last_fault: None, is_new_gap: false };
         let faults = match Box::pin(main_loop(&mut process, &options)).await {
             Ok(faults) => faults,
             Err(ended) => return ended,
@@ -202,10 +199,13 @@ struct Process<'a> {
     last_fault: Option<Refilling>,
     /// Whether no catch-up has logged the current gap yet.
     is_new_gap: bool,
-    is_first_run: bool,
 }
 
 impl Process<'_> {
+    async fn current_tables(&mut self) -> Result<Option<Arc<RelayOptions>>, Result<(), Failure>> {
+        Box::pin(self.service.current_tables(self.shutdown)).await.map_err(Err)
+    }
+
     /// Runs a part of a refill, and shows the relay as refilling meanwhile.
     async fn refilling<T>(&mut self, part: impl AsyncFnOnce(&StatusViews) -> T) -> Result<T, Result<(), Failure>> {
         let RelayService { config, process, handle, .. } = self.service;
@@ -228,20 +228,21 @@ impl Relay for Process<'_> {
     type End = Result<(), Failure>;
 
     async fn publish(&mut self) -> Result<Vec<Fault>, Self::End> {
-        let service = self.service;
         (self.last_fault, self.is_new_gap) = (None, true);
         loop {
+            let current = self.current_tables().await?;
+            let service = self.service.with(current.as_deref());
             // --accept-gap is about what was found at the start only.
             let is_first_start = !service.has_started.swap(true, Ordering::Relaxed);
             let gap = if service.on_gap == OnGap::Accept && is_first_start { Gap::Accept } else { Gap::Refuse };
-            // The slot's source would only find the gap of the new table.
-            let only_checks =
-                std::mem::take(&mut self.is_first_run) && service.admits_tables && !service.config.polls();
-            let Err(failure) = Box::pin(service.publish(gap, only_checks, self.traces, self.shutdown)).await else {
+            let Err(failure) = Box::pin(service.publish(gap, self.traces, self.shutdown)).await else {
                 return Err(Ok(()));
             };
             if has_other_tables(&failure) {
                 return Err(Err(failure));
+            }
+            if failure.exit == Exit::CheckFault && service.has_outdated_tables().await {
+                return Err(Err(outdated_tables()));
             }
             match Box::pin(service.wait_for_other_repair(&failure, self.shutdown)).await {
                 Ok(true) if self.shutdown.has_begun() => return Err(Ok(())),
@@ -254,7 +255,8 @@ impl Relay for Process<'_> {
     }
 
     async fn observe(&mut self) -> Result<Facts, Self::End> {
-        let config = self.service.config;
+        let current = self.current_tables().await?;
+        let config = current.as_deref().unwrap_or(self.service.config);
         let read = async |_: &StatusViews| {
             let mut facts = observe(config, Depth::Losses).await;
             Box::pin(add_restoration(config, &mut facts)).await;
@@ -264,21 +266,22 @@ impl Relay for Process<'_> {
     }
 
     async fn refill(&mut self, may_republish: bool) -> Result<Refilled, Self::End> {
-        let (service, reporter) = (self.service, self.reporter);
+        let current = self.current_tables().await?;
+        let (service, reporter) = (self.service.with(current.as_deref()), self.reporter);
         self.refilling(async |views| Box::pin(service.refill_once(may_republish, views, reporter)).await).await
     }
 
     async fn catch_up(&mut self, gap: &[Fault]) -> Result<Result<(), Vec<Fault>>, Self::End> {
+        let current = self.current_tables().await?;
+        let service = self.service.with(current.as_deref());
         if std::mem::take(&mut self.is_new_gap) {
-            self.service.announce_catch_up(gap);
+            service.announce_catch_up(gap);
         }
-        match Box::pin(self.service.catch_up(self.shutdown, self.reporter)).await {
+        match Box::pin(service.catch_up(self.shutdown, self.reporter)).await {
             Ok(RunOutcome::Stopped) => Err(Err(stopped_during_fault(Step::CatchUp))),
-            Ok(RunOutcome::Done) if self.service.admits_tables => {
-                Err(Err(Fault::new(TABLES_CHANGED, "the checkpoint now covers the new tables").into()))
-            }
             Ok(RunOutcome::Done) => Ok(Ok(())),
             Err(failure) if has_other_tables(&failure) => Err(Err(failure)),
+            Err(_) if service.has_outdated_tables().await => Err(Err(outdated_tables())),
             Err(failure) => Ok(Err(failure.faults)),
         }
     }

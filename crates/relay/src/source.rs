@@ -11,14 +11,16 @@ use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_jetstream::{NatsOptions, StreamOptions};
 use waljet_pipeline::poll::{PollSource, StreamStateReader};
+use waljet_pipeline::tables::{CopyingSource, FirstRows};
 use waljet_pipeline::{ChangeSource, Confirmed, Frame, Identity, Resume, StreamMark};
 use waljet_postgres::{
     PolledDatabase, ReplaySource, ReplicationSource, SharedConnection, SharedControlConnection, SourceState,
-    TableSource, slot,
+    TableFinder, TableSource, slot,
 };
 
 use self::events::EventSource;
 use crate::checkpoint::RelayCheckpointStore;
+use crate::live_tables::LiveTables;
 use crate::replay_handshake::ReplayHandshake;
 use crate::{Call, RelayOptions};
 
@@ -26,23 +28,29 @@ use crate::{Call, RelayOptions};
 #[derive(Debug)]
 pub enum RelaySource {
     /// A replication slot.
-    Wal(Box<ReplicationSource>, ReplayHandshake),
+    Wal(Box<CopyingSource<ReplicationSource>>, ReplayHandshake),
     /// The outbox tables.
     Poll(Box<PollSource<PolledDatabase, RelayStream>>, ReplayHandshake),
 }
 
 impl RelaySource {
     /// Makes the configured source, with its state and the store of its checkpoint (the relay's saved position).
-    pub fn new(config: &RelayOptions) -> (Self, watch::Receiver<SourceState>, RelayCheckpointStore) {
+    pub(crate) fn new(
+        config: &RelayOptions,
+        tables: Option<&Arc<LiveTables>>,
+    ) -> (Self, watch::Receiver<SourceState>, RelayCheckpointStore) {
+        let finder = tables.map(|tables| Arc::clone(tables) as Arc<dyn TableFinder>);
+        let first_rows = tables.map(|tables| Arc::clone(tables) as Arc<dyn FirstRows>);
         if !config.polls() {
-            let source = ReplicationSource::new(config.source.clone());
+            let source = ReplicationSource::new(config.source.clone()).following(finder);
             let (watch, store) = (source.watch(), RelayCheckpointStore::new(config, source.control_connection()));
             let replays = ReplayHandshake::new(config, SharedConnection::Control(source.control_connection()));
-            return (Self::Wal(Box::new(source), replays), watch, store);
+            return (Self::Wal(Box::new(CopyingSource::new(source, first_rows)), replays), watch, store);
         }
-        let database = Arc::new(PolledDatabase::new(config.source.clone()));
+        let database = Arc::new(PolledDatabase::new(config.source.clone()).following(finder));
         let watch = database.watch();
-        let source = PollSource::new(database, RelayStream(config.nats.clone(), config.stream.clone()), config.poll);
+        let source = PollSource::new(database, RelayStream(config.nats.clone(), config.stream.clone()), config.poll)
+            .with_first_rows(first_rows);
         let store = RelayCheckpointStore::Poll(source.checkpoints());
         let replays = ReplayHandshake::new(config, SharedConnection::Lease(source.database()));
         (Self::Poll(Box::new(source), replays), watch, store)
@@ -59,7 +67,7 @@ impl RelaySource {
     /// Returns the connection over which the checkpoint is stored.
     pub(crate) fn shared_connection(&self) -> SharedConnection {
         match self {
-            Self::Wal(source, _) => SharedConnection::Control(source.control_connection()),
+            Self::Wal(source, _) => SharedConnection::Control(source.slot().control_connection()),
             Self::Poll(source, _) => SharedConnection::Lease(source.database()),
         }
     }
@@ -73,7 +81,7 @@ impl RelaySource {
     /// Returns the shared control connection, in which the preflight checks leave their session for reuse.
     pub fn control(&self) -> SharedControlConnection {
         match self {
-            Self::Wal(source, _) => source.control_connection(),
+            Self::Wal(source, _) => source.slot().control_connection(),
             Self::Poll(source, _) => source.database().checked.clone(),
         }
     }
@@ -118,6 +126,14 @@ impl ChangeSource for RelaySource {
 
     fn activity(&self) -> &'static str {
         forward!(self, [Wal, Poll], source => source.activity())
+    }
+
+    fn expect_publication(&mut self, stored: Option<&str>) {
+        forward!(self, [Wal, Poll], source => source.expect_publication(stored));
+    }
+
+    fn is_copying(&self) -> bool {
+        forward!(self, [Wal, Poll], source => source.is_copying())
     }
 
     fn skips(&self) -> bool {

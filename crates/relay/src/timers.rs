@@ -23,6 +23,7 @@ use waljet_postgres::{ServerError, SharedControlConnection};
 use self::last_events::LastEvents;
 use crate::RelayOptions;
 use crate::assemble::StatusViews;
+use crate::live_tables::CurrentOptions;
 
 /// The maximum interval between two polls for timers. A timer that is seen before it is due fires without this delay.
 const TIMER_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -44,19 +45,25 @@ const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Moves timers until the relay has to stop, and returns when their events are stored.
 pub(crate) async fn until_stop(
-    config: &RelayOptions,
+    options: CurrentOptions,
     shared: &SharedControlConnection,
     views: &StatusViews,
     mut shutdown: Shutdown,
 ) {
-    let last_events = LastEvents::default();
+    let last_events = &LastEvents::default();
+    let outbox_differs = |before: &RelayOptions, now: &RelayOptions| {
+        let outbox = |options: &RelayOptions| Some(options.timers()?.outbox.map(|(name, _)| name));
+        outbox(before) != outbox(now)
+    };
+    let moving =
+        options.run(outbox_differs, |config| async move { move_timers(&config, shared, views, last_events).await });
     let stopped = async {
         shutdown.draining().await;
         last_events.finish(views).await;
     };
     tokio::select! {
         () = stopped => {}
-        never = move_timers(config, shared, views, &last_events) => match never {},
+        never = moving => match never {},
     }
 }
 

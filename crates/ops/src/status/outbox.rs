@@ -26,7 +26,7 @@ pub(super) async fn missing_columns(relay: &RelayOptions) -> Vec<Problem> {
     faults.into_iter().map(problem).collect()
 }
 
-/// Reports the configured tables that are left out, and those whose rows a catch-up has yet to publish.
+/// Reports the configured tables that are left out, and those whose first rows the relay has yet to publish.
 pub(super) fn changed_tables(relay: &RelayOptions) -> Vec<Problem> {
     let changes = &relay.source.changes;
     let unread = coverage::faults(relay, changes).map(|(unread, Fault { message, code, advice: hint, .. })| {
@@ -37,9 +37,17 @@ pub(super) fn changed_tables(relay: &RelayOptions) -> Vec<Problem> {
         Problem { hint, ..Problem::new(SystemPart::Outbox, "", condition, state, format!("{message} [{code}]")) }
     });
     let pending = changes.pending.iter().map(|(table, _)| {
-        let what = format!("the relay has not begun to publish table {table}");
-        Problem::new(SystemPart::Outbox, "", Condition::Stuck, "table waits", what)
-            .hint("a running relay does that by itself, if it was started with this table in its configuration")
+        let what = format!("the relay has not published the first rows of table {table} yet");
+        let (condition, hint) = match relay.source.patterns.of(table) {
+            Some(_) => {
+                (Condition::Attention, "it does that once the transactions that have written to the table have ended")
+            }
+            None => (
+                Condition::Stuck,
+                "a running relay does that by itself, if it was started with this table in its configuration",
+            ),
+        };
+        Problem::new(SystemPart::Outbox, "", condition, "table waits", what).hint(hint)
     });
     unread.chain(pending).collect()
 }

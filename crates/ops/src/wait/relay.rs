@@ -62,14 +62,15 @@ impl<'a> RelayProgress<'a> {
         &self.options.stream.stream
     }
 
-    /// Reports an outbox table that the relay has not begun to publish. The checkpoint says nothing about its rows.
+    /// Reports an outbox table whose first rows the relay has not published. The checkpoint says nothing about its rows.
     pub(super) async fn waiting_tables(&self) -> Result<Vec<Unfinished>, Fault> {
         let first = |options: &RelayOptions| {
             let changes = &options.source.changes;
             if let Some(Fault { message, advice, .. }) = coverage::first_waiting(options, changes) {
                 return Some(Unfinished { hint: advice, ..Unfinished::waiting(SystemPart::Outbox, "", message) });
             }
-            let what = format!("the relay has not begun to publish table {}", changes.pending.first()?.0);
+            let what =
+                format!("the relay has not published the first rows of table {} yet", changes.pending.first()?.0);
             Some(Unfinished::waiting(SystemPart::Outbox, "", what))
         };
         if first(self.options).is_none() {

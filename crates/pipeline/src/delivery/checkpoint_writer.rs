@@ -33,6 +33,7 @@ pub(crate) use self::state::{SinkProgress, resume};
 use crate::diagnosis::StoredGap;
 use crate::error::{CHECKPOINT_UNSAVED, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, STREAM_AHEAD};
 use crate::journal::{Recorder, upkeep};
+use crate::tables::TableSet;
 use crate::{
     Backoff, Checkpoint, Checkpoints, Confirmed, LastCommit, PipelineOptions, Replace, RetryOptions, SavedWatermark,
     SnapshotAtLsn, StatusTracker, checkpoint, log_fault,
@@ -125,6 +126,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         self.release_without_save(&progress);
         let knows_stream = self.lock().saved().is_some_and(|saved| !progress.has_other_stream_than(saved));
         if knows_stream
+            && !self.lock().has_other_tables_at(progress.confirmed.map_or(Lsn::ZERO, |confirmed| confirmed.lsn))
             && !progress.is_final
             && *self.released.borrow() >= progress.confirmed.map(|confirmed| confirmed.lsn)
         {
@@ -214,7 +216,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         }
         // Unless the operator accepted the position, nothing is stored yet.
         let last_commit = (!accepted && !self.store.in_database()).then_some(LastCommit::NONE);
-        let publication = self.lock().publication();
+        let publication = self.lock().publication_at(from.lsn);
         let first = Checkpoint { last_commit, publication, ..Checkpoint::new(from, (self.clock)()) };
         self.lock().gap = if accepted { GapState::Accepted } else { GapState::None };
         match self.store.save(&first, Replace::Anything).await {
@@ -273,6 +275,25 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         if let Some(settings) = settings {
             self.lock().set_publication(settings);
         }
+    }
+
+    /// Sets the tables whose entries the publication settings of later checkpoints have.
+    pub(crate) fn set_tables(&self, tables: Arc<TableSet>) {
+        self.lock().set_tables(tables);
+        self.changed.notify_one();
+    }
+
+    /// Has a position saved as soon as the sink task reaches it, however recent the last save is.
+    pub(crate) fn hurry_to(&self, lsn: Lsn) {
+        self.lock().urgent = lsn;
+        self.changed.notify_one();
+    }
+
+    /// Like [`hurry_to`](Self::hurry_to), and waits for the save.
+    pub(crate) async fn save_at(&self, lsn: Lsn) {
+        self.hurry_to(lsn);
+        // The sender is a field of this writer.
+        drop(self.released.subscribe().wait_for(|released| released.unwrap_or(Lsn::ZERO) >= lsn).await);
     }
 
     /// Records in the checkpoint that the publication may have skipped rows. Otherwise the next start could not tell,
@@ -335,7 +356,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         self.status_tracker.checkpoint_saved(&checkpoint, true);
         self.notify_recorder(&checkpoint);
         let mut state = self.lock();
-        (state.content, state.saved_at) = (StoreContent::Saved(checkpoint), Instant::now());
+        state.record_saved(checkpoint);
         if state.gap == GapState::Accepted {
             state.gap = GapState::None;
         }

@@ -243,7 +243,7 @@ pub async fn survey<S: ChangeSource>(
                 progress(wal_end);
                 continue;
             }
-            Frame::Horizon(_) | Frame::Held { .. } => continue,
+            Frame::Horizon(_) | Frame::Held { .. } | Frame::Tables(_) => continue,
             Frame::Change { change, size, .. } => assembler.handle_change(change, size)?,
             Frame::Event(message) => AssemblerStep::Event(message),
         };

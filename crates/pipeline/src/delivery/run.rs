@@ -106,6 +106,8 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
             resume: None,
             drain: state.drain.clone(),
             unfinished: None,
+            last_mark: Lsn::ZERO,
+            is_routine_reconnect: false,
         };
         let sink_task = SinkTask {
             sink,

@@ -46,8 +46,8 @@ use crate::journal::{CreditSource, Recorder, stored_size};
 use crate::read_back::watermark::Watermarks;
 use crate::status::StatusTracker;
 use crate::{
-    ChangeSource, Checkpoint, FailureLog, Identity, Observer, Opened, OutboundMessage, Pause, PipelineOptions,
-    Placement, Sink, StreamMark, aligned_interval,
+    ChangeSource, Checkpoint, FailureLog, Identity, Observer, Opened, OutboundMessage, OutboxOptions, Pause,
+    PipelineOptions, Placement, Sink, StreamMark, aligned_interval,
 };
 
 /// How often the loop runs when nothing happens.
@@ -68,6 +68,8 @@ pub(crate) enum SourceItem {
     Started(Timestamp),
     /// A rule has dropped an event of the transaction with this commit LSN.
     Dropped(Lsn),
+    /// The tables have changed, and with them the messages of retried dead letters.
+    Tables(Arc<OutboxOptions>),
     /// An event.
     Message(Arc<OutboundMessage>),
     /// An event that cannot be published.
@@ -308,6 +310,7 @@ impl SinkState {
                 self.window.admit_refused(*event, now);
             }
             SourceItem::Mark(lsn) => self.window.add_mark(lsn),
+            SourceItem::Tables(outbox) => self.dead_letters.composer = self.dead_letters.composer.for_tables(&outbox),
             SourceItem::Started(at) => self.suspect_restore(at),
             SourceItem::Dropped(commit_lsn) => self.takeover.commits.note_dropped(commit_lsn),
             SourceItem::Connected(identity, stored) => self.handle_connection(*identity, stored)?,

@@ -7,6 +7,7 @@
 mod connection;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -28,6 +29,9 @@ use crate::pause::Requests;
 use crate::retry::Backoff;
 use crate::status::{ConnectionState, StatusTracker};
 use crate::{ChangeSource, Checkpoints, Confirmed, FailureLog, Frame, SourceChange};
+
+/// How long a routine reconnect waits for the checkpoint. The other tables wait, too.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reads changes from a source, and passes their events to the sink task.
 #[derive(Debug)]
@@ -65,6 +69,10 @@ pub(crate) struct SourceTask<S, C> {
     /// The commit LSN of the transaction of which the sink task has got only some events. A stop waits for the others:
     /// another program that continues with the slot would publish the whole transaction again.
     pub(crate) unfinished: Option<Lsn>,
+    /// The last position that the sink task may confirm.
+    pub(crate) last_mark: Lsn,
+    /// Whether the source has asked for the next connection, so that the relay stays ready meanwhile.
+    pub(crate) is_routine_reconnect: bool,
 }
 
 /// Waits until a stop is requested, or nobody is left who could request it.
@@ -131,6 +139,14 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 ended = self.run_connection(&items, stop.clone()) => ended,
             };
             let Err(fault) = ended else { return Ok(()) };
+            self.is_routine_reconnect = (fault.code, fault.action) == (TABLES_CHANGED, Action::Retry);
+            if self.is_routine_reconnect {
+                debug!(reason = fault.summary(), "reconnecting with other tables");
+                // Beyond the checkpoint, the last rows of a dropped table would look unread.
+                tokio::time::timeout(SETTLE_TIMEOUT, self.checkpoint_writer.save_at(self.last_mark)).await.ok();
+                self.checkpoint_writer.set_history_verified(false);
+                continue;
+            }
             self.checkpoint_writer.set_history_verified(false);
             let fault = self.handle_connection_loss(fault);
             if fault.action == Action::Gap {
@@ -191,7 +207,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             tokio::select! {
                 biased;
                 // 0. A stop, as soon as the sink task has whole transactions.
-                () = stop_requested(&mut stop), if self.unfinished.is_none() => return Ok(()),
+                () = stop_requested(&mut stop), if self.unfinished.is_none() && !self.source.is_copying() => return Ok(()),
                 // 1. Report a confirmed position before reading more: the slot must not wait for a busy stream.
                 Ok(()) = self.confirmed.changed(), if verified => {
                     let confirmed = *self.confirmed.borrow_and_update();
@@ -213,7 +229,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 // 3. With a replay window, the position to report also moves with time.
                 _ = replay_window_ticks.tick(), if self.replay_window.is_on() && verified => self.report_position(),
                 // 4. The stream itself; during a pause, only to the end of the transaction.
-                frame = self.source.next(), if !paused || self.assembler.in_transaction() => {
+                frame = self.source.next(), if !paused || self.assembler.in_transaction() || self.source.is_copying() => {
                     self.handle_frames(frame?, items, &stop).await?;
                     if !verified && self.assembler.known.is_verified() {
                         verified = true;
@@ -250,6 +266,10 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                     received = received.max(wal_end);
                     if let SourceChange::Commit { commit_lsn, .. } = &change {
                         complete_to = Some(*commit_lsn);
+                        // Until the checkpoint has passed the first rows of a new table, a crash costs a catch-up.
+                        if self.waits_for_fix && commit_lsn.is_from_table() {
+                            self.checkpoint_writer.hurry_to(Lsn(commit_lsn.0 + 1));
+                        }
                     }
                     self.assembler.handle_change(change, size)
                 }
@@ -267,6 +287,12 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 }
                 Ok(Frame::Held { bytes }) => {
                     held = Some(bytes);
+                    Ok(AssemblerStep::Nothing)
+                }
+                Ok(Frame::Tables(tables)) => {
+                    self.assembler.follow_tables(&tables.outbox);
+                    batch.items.push(SourceItem::Tables(Arc::clone(&tables.outbox)));
+                    self.checkpoint_writer.set_tables(tables);
                     Ok(AssemblerStep::Nothing)
                 }
                 Ok(Frame::Event(message)) => Ok(AssemblerStep::Event(message)),
@@ -328,7 +354,10 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 }
                 None
             }
-            AssemblerStep::Commit(end_lsn) => Some(SourceItem::Mark(end_lsn)),
+            AssemblerStep::Commit(end_lsn) => {
+                self.last_mark = end_lsn;
+                Some(SourceItem::Mark(end_lsn))
+            }
             AssemblerStep::Refused(event) => match &self.republisher {
                 Some(republisher) => {
                     republisher.report_omitted(&event);

@@ -164,6 +164,24 @@ impl Assembler {
         self.last_commit_lsn = Lsn::ZERO;
     }
 
+    /// Makes the messages of further rows with the settings of these tables. The known layouts stay valid.
+    pub(crate) fn follow_tables(&mut self, outbox: &OutboxOptions) {
+        let composer = self.composer.for_tables(outbox);
+        let before = std::mem::replace(&mut self.composer, composer).origins;
+        let Composer { origins, index, .. } = &mut self.composer;
+        let mut renumber = |place: usize| {
+            let new = index.named(&before[place].name, origins)?;
+            origins[new].has_tenant = before[place].has_tenant;
+            Some(new)
+        };
+        for table in self.tables.values_mut() {
+            *table = table.take().and_then(|known| Some(OutboxRelation { origin: renumber(known.origin)?, ..known }));
+        }
+        if let Some(open) = &mut self.open {
+            open.removed = open.removed.take().and_then(|(origin, key)| Some((renumber(origin)?, key)));
+        }
+    }
+
     /// Forgets which changes were returned. Another reader had the slot, and events that it did not confirm come again.
     pub fn forget_returned_changes(&mut self) {
         self.last_returned = None;
@@ -285,10 +303,13 @@ impl Assembler {
         if !record_if_new(&mut self.last_returned, position) {
             return Ok(AssemblerStep::Seen);
         }
-        self.known.record_commit(position.commit_lsn, commit_time);
+        // No server can send such a transaction again.
+        if !position.is_from_table() {
+            self.known.record_commit(position.commit_lsn, commit_time);
+        }
         let due_later = known.mapping.as_ref().ok().and_then(|mapping| mapping.check_due(row, commit_time));
         let row = match &known.mapping {
-            // The position and commit time come from the catch-up, so only the row can tell the event's age.
+            // The position and commit time come from a catch-up or a copy, so only the row can tell the event's age.
             Ok(mapping) if position.is_from_table() => {
                 let (mut packed, error) = mapping.pack(origin, row);
                 packed.age = mapping.age(row);

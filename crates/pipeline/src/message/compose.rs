@@ -116,6 +116,11 @@ impl Composer {
         Self { origins, index, route, headers, simple, stamp: Stamp::default(), text, buffer }
     }
 
+    /// Returns a composer with the same settings, for other tables.
+    pub(crate) fn for_tables(&self, outbox: &OutboxOptions) -> Self {
+        Self::new(outbox, self.route.clone(), self.headers.clone())
+    }
+
     /// Creates the message of a dead letter that an operator retries, even if a rule drops its event; `subject`
     /// replaces the route's.
     ///

@@ -6,17 +6,20 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use waljet_event::{History, Lsn};
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, hint};
 use waljet_pgoutput::Xid;
 
+use super::copy::PolledCopy;
 use super::servers::{LeaseStore, Range, Round, RoundRecording, RowPage, Section, Tables, Wanted};
-use crate::error::POLL_ROWS;
+use crate::error::{POLL_ROWS, SLOT_ACTIVE, TABLES_CHANGED};
+use crate::tables::tables_changed;
 use crate::{Frame, SourceChange, TableLayout, next_aligned_tick};
 
 /// The pause between two rounds is this fraction of the time since the last event.
@@ -26,6 +29,9 @@ const IDLE_BACKOFF_DIVISOR: u32 = 8;
 const MIN_EMPTY_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between two rounds.
 const MAX_EMPTY_ROUND_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The shortest pause between two looks at the checkpoint.
+const MIN_CONFIRMATION_PAUSE: Duration = Duration::from_millis(5);
 
 /// The rows of the first page. Nothing is known about their size yet.
 const FIRST_PAGE_ROWS: usize = 16;
@@ -64,6 +70,8 @@ pub(super) struct RoundReader<D> {
     /// The end of the last recorded round. It is sent again after each poll without a new round, which tells the lag
     /// estimate that nothing newer exists.
     pub(super) ends: watch::Sender<Lsn>,
+    /// See [`ChangeSource::is_copying`](crate::ChangeSource::is_copying).
+    pub(super) is_copying: Arc<AtomicBool>,
 }
 
 /// What a reader remembers from page to page.
@@ -86,8 +94,22 @@ impl ReadState {
 }
 
 impl<D: LeaseStore + Tables> RoundReader<D> {
-    /// Reads the `recorded` rounds after `last`, and then new ones, until something fails.
-    pub(super) async fn run(&self, mut last: Round, recorded: Vec<Round>) -> Result<Infallible, Fault> {
+    /// Reads the `recorded` rounds after `last`, and then new ones, until something fails or the tables change.
+    pub(super) async fn run(&self, last: Round, recorded: Vec<Round>, copy: Option<PolledCopy>) -> Fault {
+        let Err(fault) = self.read_rounds(last, recorded, copy).await;
+        // A table that was dropped or renamed lets a query fail before anything else notices it.
+        if fault.code != TABLES_CHANGED && fault.code != SLOT_ACTIVE && self.database.have_changed(true).await {
+            return tables_changed();
+        }
+        fault
+    }
+
+    async fn read_rounds(
+        &self,
+        mut last: Round,
+        recorded: Vec<Round>,
+        mut copy: Option<PolledCopy>,
+    ) -> Result<Infallible, Fault> {
         let mut read_state =
             ReadState { frames: Vec::new(), received: last.end, layout: None, page_rows: FIRST_PAGE_ROWS };
         for round in recorded {
@@ -100,15 +122,28 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
         let mut last_snapshot = String::new();
         loop {
             let began = Instant::now();
-            let when = if began >= next_empty_round_at { RoundRecording::Always } else { RoundRecording::WithRows };
+            // A new connection would begin the copy again, which might never end while tenants keep coming.
+            if copy.as_ref().is_none_or(PolledCopy::is_stuck) && self.database.have_changed(false).await {
+                return Err(tables_changed());
+            }
+            let is_due = copy.as_mut().is_some_and(PolledCopy::needs_round) || began >= next_empty_round_at;
+            let when = if is_due { RoundRecording::Always } else { RoundRecording::WithRows };
             let is_busy = began < last_event_at + self.options.interval * 2;
             // While busy, query the tables at once. While idle, first check whether any transaction has ended.
             if (is_busy || when == RoundRecording::Always || self.has_changed(&mut last_snapshot).await?)
                 && let Some(round) = self.database.record(self.history, &last, when).await?
             {
                 self.ends.send_replace(round.end);
+                let is_copied = match &mut copy {
+                    Some(copy) => Box::pin(self.copy_page(copy, &last, &round, &mut read_state)).await?,
+                    None => false,
+                };
                 self.read(&last, &round, &mut read_state).await?;
-                if !round.counts.is_empty() {
+                if is_copied {
+                    copy = None;
+                    Box::pin(self.poll_new_tables(&round, &mut read_state)).await?;
+                }
+                if !round.counts.is_empty() || copy.as_ref().is_some_and(|copy| !copy.is_stuck()) {
                     last_event_at = began;
                 }
                 next_empty_round_at =
@@ -121,6 +156,59 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
             let pause = ((began - last_event_at) / IDLE_BACKOFF_DIVISOR).max(interval);
             sleep_until(if pause < idle_interval { began + pause } else { next_aligned_tick(idle_interval) }).await;
         }
+    }
+
+    /// Sends the next page of a copy, if it is read, as a transaction between two rounds. Returns whether the new tables
+    /// are then complete up to `round`.
+    async fn copy_page(
+        &self,
+        copy: &mut PolledCopy,
+        before: &Round,
+        round: &Round,
+        read_state: &mut ReadState,
+    ) -> Result<bool, Fault> {
+        let Some(pages) = copy.pages(round) else { return Ok(false) };
+        let mut page = pages.next().await?;
+        let mut rest = if page.is_last { Some(copy.read_rest(round).await?) } else { None };
+        let is_complete = rest.is_some();
+        if !self.is_copying.swap(true, Ordering::Relaxed) {
+            self.wake_pipeline(before, read_state).await;
+            copy.database.note_begun(&copy.tables).await?;
+        }
+        let commit_lsn = before.end;
+        read_state.push(SourceChange::Begin { commit_lsn, commit_time: round.at, xid: Xid(0) });
+        loop {
+            page.changes.into_iter().for_each(|change| read_state.push(change));
+            self.send(read_state).await;
+            let Some(pages) = &mut rest else { break };
+            page = pages.next().await?;
+            rest.take_if(|_| page.is_last);
+        }
+        // Only the end of a round can be confirmed.
+        read_state.push(SourceChange::Commit { commit_lsn, end_lsn: before.end });
+        read_state.layout = None;
+        if is_complete {
+            self.database.cover_new_tables_at(round.end);
+        }
+        self.send(read_state).await;
+        Ok(is_complete)
+    }
+
+    /// Waits until the checkpoint covers the new tables, since a round may only read covered ones.
+    async fn poll_new_tables(&self, round: &Round, read_state: &mut ReadState) -> Result<(), Fault> {
+        let began = Instant::now();
+        while self.database.renew().await? < round.end {
+            sleep(MIN_CONFIRMATION_PAUSE.max(began.elapsed() / 4).min(MIN_EMPTY_ROUND_INTERVAL)).await;
+        }
+        self.is_copying.store(false, Ordering::Relaxed);
+        self.wake_pipeline(round, read_state).await;
+        self.database.poll_new_tables().await
+    }
+
+    /// Sends a frame without effect, after which the pipeline asks again whether it may stop.
+    async fn wake_pipeline(&self, last: &Round, read_state: &mut ReadState) {
+        read_state.frames.push(Frame::Keepalive { wal_end: last.end });
+        self.send(read_state).await;
     }
 
     /// Returns whether any transaction has ended since `last_snapshot`, and updates that. This check is much cheaper

@@ -4,8 +4,9 @@
 //! A *round* has the outbox rows that became visible between two MVCC snapshots. The *checkpoint* is the relay's saved
 //! position, and may record a *gap*: events may be missing from the stream.
 
-use std::future::Future;
+use std::future::{Future, ready};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep_until;
@@ -13,6 +14,7 @@ use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple};
 
+use crate::tables::TableSet;
 use crate::{Checkpoint, StreamMark, TableLayout, next_aligned_tick};
 
 /// How long after its last renewal another relay may take a lease.
@@ -190,6 +192,25 @@ pub trait Tables: Send + Sync + 'static {
 
     /// Reads rows. No transaction stays open between two calls.
     fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> impl Future<Output = Result<RowPage, Fault>> + Send;
+
+    /// Returns the tables since the last [claim](LeaseStore::claim), if they come and go. The second value lists the
+    /// new ones, which no round reads until their [first rows](crate::tables) are stored.
+    fn followed(&self) -> Option<(Arc<TableSet>, Vec<Oid>)> {
+        None
+    }
+
+    /// Returns whether the next claim would find other tables. Only `looks_again` sends queries.
+    fn have_changed(&self, _looks_again: bool) -> impl Future<Output = bool> + Send {
+        ready(false)
+    }
+
+    /// Makes the checkpoint cover the new tables as soon as it is [confirmed](LeaseStore::confirm) up to a round.
+    fn cover_new_tables_at(&self, _end: Lsn) {}
+
+    /// Includes the new tables in all further rounds.
+    fn poll_new_tables(&self) -> impl Future<Output = Result<(), Fault>> + Send {
+        ready(Ok(()))
+    }
 }
 
 /// Reads the state of the stream for a polling source.

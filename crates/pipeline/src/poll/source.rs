@@ -6,6 +6,7 @@
 use std::future::pending;
 use std::panic::resume_unwind;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::vec;
 
@@ -16,8 +17,10 @@ use tracing::{debug, warn};
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
+use super::copy::PolledCopy;
 use super::reader::{PollOptions, RoundReader};
 use super::servers::{LeaseClaim, LeaseStore, StreamStateReader, Tables, keep_lease};
+use crate::tables::FirstRows;
 use crate::{ChangeSource, Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume, SourceChange};
 
 /// How long a relay that ends tries to release its lease.
@@ -31,6 +34,7 @@ pub struct PollSource<D, S> {
     stream: S,
     options: PollOptions,
     accept_gap: bool,
+    first_rows: Option<Arc<dyn FirstRows>>,
     /// The epoch of the lease at the last connection.
     epoch: Option<u64>,
     /// The end of the last round that this source knows.
@@ -46,6 +50,7 @@ struct PollConnection {
     task: JoinSet<Fault>,
     pages: mpsc::Receiver<Vec<Frame>>,
     frames: vec::IntoIter<Frame>,
+    is_copying: Arc<AtomicBool>,
 }
 
 impl<D: LeaseStore + Tables, S: StreamStateReader> PollSource<D, S> {
@@ -53,7 +58,14 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> PollSource<D, S> {
     #[must_use]
     pub fn new(database: Arc<D>, stream: S, options: PollOptions) -> Self {
         let ends = watch::Sender::new(Lsn::ZERO);
-        Self { database, stream, options, accept_gap: false, epoch: None, ends, shared: Lsn::ZERO, connection: None }
+        let (epoch, shared) = (None, Lsn::ZERO);
+        Self { database, stream, options, accept_gap: false, first_rows: None, epoch, ends, shared, connection: None }
+    }
+
+    /// Lets the source copy the first rows of the [new tables](Tables::followed).
+    #[must_use]
+    pub fn with_first_rows(self, first_rows: Option<Arc<dyn FirstRows>>) -> Self {
+        Self { first_rows, ..self }
     }
 
     /// Lets the first connection continue despite a gap (events may be missing from the stream).
@@ -112,16 +124,21 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D
         let identity = Identity { handed_over, ..claim.identity() };
         let (frames, pages) = mpsc::channel(1);
         let (database, ends) = (Arc::clone(&self.database), self.ends.clone());
-        let reader = RoundReader { database, options: self.options, history: claim.history, frames, ends };
+        let (tables, new) = self.database.followed().unzip();
+        let copy = new.filter(|new| !new.is_empty()).zip(self.first_rows.clone());
+        let copy = copy.map(|(tables, first_rows)| PolledCopy::new(tables, first_rows));
+        let (options, history, is_copying) = (self.options, claim.history, Arc::default());
+        let reader = RoundReader { database, options, history, frames, ends, is_copying: Arc::clone(&is_copying) };
         let mut task = JoinSet::new();
         task.spawn(async move {
             tokio::select! {
                 biased;
                 fault = Box::pin(keep_lease(&*reader.database)) => fault,
-                Err(fault) = Box::pin(reader.run(first, claim.rounds)) => fault,
+                fault = Box::pin(reader.run(first, claim.rounds, copy)) => fault,
             }
         });
-        self.connection = Some(PollConnection { task, pages, frames: Vec::new().into_iter() });
+        let frames = Vec::from_iter(tables.map(Frame::Tables)).into_iter();
+        self.connection = Some(PollConnection { task, pages, frames, is_copying });
         Ok(identity)
     }
 
@@ -134,6 +151,12 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D
             let Some(page) = connection.pages.recv().await else { break };
             match page.first() {
                 Some(Frame::Keepalive { wal_end }) => self.shared = self.shared.max(*wal_end),
+                // The first rows of a new table rest on the round that follows them.
+                Some(Frame::Change { change: SourceChange::Begin { commit_lsn, .. }, .. })
+                    if commit_lsn.is_from_table() =>
+                {
+                    self.shared = *self.ends.borrow();
+                }
                 Some(Frame::Change { change: SourceChange::Begin { commit_lsn, .. }, .. }) => {
                     self.shared = self.shared.max(Lsn(commit_lsn.0 + 1));
                 }
@@ -159,6 +182,10 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D
 
     fn checks_stream(&self) -> bool {
         true
+    }
+
+    fn is_copying(&self) -> bool {
+        self.connection.as_ref().is_some_and(|connection| connection.is_copying.load(Ordering::Relaxed))
     }
 
     fn activity(&self) -> &'static str {

@@ -81,8 +81,9 @@ impl LeaseClaim {
         if may_be_from_another_relay || self.checkpoint.stream.as_ref().is_some_and(was_seen) {
             return Ok(());
         }
-        // A round ends one byte after the commit LSN of its events.
-        self.check_round_is_recorded(Lsn(tail.position.commit_lsn.0.saturating_add(1)))
+        // A round ends one byte after the commit LSN of its events. The first rows of a new table are at its end.
+        let commit_lsn = tail.position.commit_lsn;
+        self.check_round_is_recorded(Lsn(commit_lsn.0.saturating_add(u64::from(!commit_lsn.is_from_table()))))
     }
 
     /// Changes checkpoint and rounds for an operator who has accepted a gap. As few rows as possible are left out.

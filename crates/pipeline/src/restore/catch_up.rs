@@ -105,6 +105,11 @@ pub trait RecoveryBackend: Rows {
     /// Returns whether two [fingerprints](crate::Identity::publication) of the publication describe the same tables.
     fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool;
 
+    /// Returns whether a relay may have withheld rows of a new table, which the slot then has before the checkpoint.
+    fn may_have_withheld_rows(&self) -> bool {
+        false
+    }
+
     /// Restricts all later queries to the tables whose entries differ between two fingerprints, if there are any.
     fn leave_out_unchanged_tables(&mut self, _before: &str, _now: &str) {}
 

@@ -35,6 +35,7 @@ use std::collections::{HashMap, HashSet};
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
 use waljet_pipeline::error::OUTBOX_RENAMED;
+use waljet_pipeline::tables::NO_TABLES;
 
 pub use self::copies::reject_copies;
 pub use self::explain::explain;
@@ -54,11 +55,11 @@ use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::row::{flag, parsed, text};
 use crate::connect::server_error::ServerError;
 use crate::error::TABLE_MISSING;
-use crate::options::{Moment, Pending, SourceOptions, SourceTable, TableChanges, TableName, Unread};
+use crate::options::{Moment, NewTable, Pending, SourceOptions, SourceTable, TableChanges, TableName, Unread};
 use crate::outbox::time_zone::ColumnTypes;
 use crate::setup::polling::objects::are_prepared;
-use crate::setup::publication::{NO_TABLES, Published, tables_of};
-use crate::sql::{array_literal, quote_ident, quote_literal};
+use crate::setup::publication::{Published, tables_of};
+use crate::sql::{array_literal, oid_array, quote_ident, quote_literal};
 
 /// A configured table in the catalog.
 #[derive(Clone, Copy)]
@@ -217,6 +218,7 @@ impl Coverage {
             .publication
             .as_ref()
             .and_then(|before| Some((before.clone(), without_tables(before, &dropped, !source.patterns.is_empty())?)));
+        coverage.changes.gone = dropped;
         Ok(coverage)
     }
 
@@ -293,6 +295,10 @@ impl Coverage {
                 self.outdated.push(Record { search: search.cloned(), ..Record::of(source, name, found.oid, WAITING) });
             }
             let pending = decision.and_then(Record::pending).unwrap_or(Pending::Empty);
+            if unread.is_none() && (source.polled.is_some() || allows_copies(control)) {
+                let permit = decision.map(Record::permit).unwrap_or_default();
+                self.changes.permits.push(NewTable { name: name.clone(), oid: Oid(found.oid), permit });
+            }
             match unread {
                 Some(unread) => self.changes.unread.push((name.clone(), unread)),
                 None => self.changes.pending.push((name.clone(), pending)),
@@ -381,6 +387,32 @@ impl Coverage {
         }
         Ok(())
     }
+}
+
+/// Returns whether a running relay can copy the first rows of a table from this server, and leave the later ones to the
+/// slot. A standby does not see the table's writers. In older minor releases, a transaction that writes to a table while it
+/// is added to the publication makes `pgoutput` skip its later rows, too.
+fn allows_copies(control: &ControlConnection) -> bool {
+    const FIXED: [u32; 4] = [140_018, 150_013, 160_009, 170_005];
+    !control.standby
+        && FIXED.iter().all(|fixed| fixed / 10_000 != control.version / 10_000 || control.version >= *fixed)
+}
+
+/// Records that events of these new tables may be in the stream.
+///
+/// # Errors
+///
+/// The role may not write the records, or any fault of the connection.
+pub async fn note_copy_begun(source: &SourceOptions, tables: &[Oid]) -> Result<(), Fault> {
+    let sql = format!(
+        "UPDATE waljet.{TABLE} SET copy_began_at = now() WHERE slot = {} AND outbox = ANY ({}) RETURNING NULL",
+        quote_literal(&source.slot),
+        oid_array(tables)
+    );
+    let control = source.connect.acquire().await?;
+    as_owner(&control, &sql).await?;
+    control.keep_open();
+    Ok(())
 }
 
 /// Returns whether a new table has rows that another relay may have published. For a table that matches a pattern,

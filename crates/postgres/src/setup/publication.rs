@@ -11,6 +11,7 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault, hint};
 use waljet_pgoutput::Oid;
 use waljet_pipeline::error::TABLES_CHANGED;
+use waljet_pipeline::tables::NO_TABLES;
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
@@ -21,9 +22,6 @@ use crate::error::{
 };
 use crate::options::{SourceOptions, SourceTable, TableName};
 use crate::sql::{NO_JIT, SEPARATOR, quote_ident, quote_literal};
-
-/// The fingerprint while patterns match no table. No row can be skipped then, whatever happens to the publication.
-pub(crate) const NO_TABLES: &str = "none";
 
 /// The state of one publication and one table in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -184,6 +182,18 @@ pub fn unchanged_tables(before: &str, now: &str) -> Vec<bool> {
     now.split(' ').map(|entry| entries.contains(entry)).collect()
 }
 
+/// Returns whether the fingerprint `now` differs from the stored one only in tables that come and go. The source's tables
+/// may be older than the checkpoint, so it may lack some that match its patterns.
+#[must_use]
+pub fn has_same_covered_tables(source: &SourceOptions, stored: &str, now: &str) -> bool {
+    let is_same = |(table, is_unchanged): (&SourceTable, bool)| is_unchanged || source.changes.is_pending(&table.name);
+    let (listed, read) = (tables_of(stored), tables_of(now));
+    let is_known = |oid| !source.patterns.is_empty() || read.contains(oid) || source.changes.gone.contains(oid);
+    (stored == NO_TABLES || !listed.is_empty() && !stored.ends_with('?'))
+        && source.tables.iter().zip(unchanged_tables(stored, now)).all(is_same)
+        && listed.iter().all(is_known)
+}
+
 /// Returns the fault with which a source stops, so that the relay searches for the tables of its patterns again.
 pub(crate) fn tables_changed(what: &str) -> Fault {
     Fault::acting(TABLES_CHANGED, Action::Gap, what.to_owned()).hint("repeat the command")
@@ -215,6 +225,7 @@ impl Published {
             return Err(crate::error::protocol("it sent too few catalog rows"));
         }
         let mut all: Vec<_> = rows.iter().zip(&names).map(|(row, table)| Membership::from_row(row, table)).collect();
+        // No row can be skipped then, whatever happens to the publication.
         if options.tables.is_empty() && !options.patterns.is_empty() {
             all.iter_mut().for_each(|publication| NO_TABLES.clone_into(&mut publication.fingerprint));
         }

@@ -10,6 +10,7 @@ mod counts;
 mod coverage;
 mod database;
 mod detached;
+mod following;
 mod lease;
 mod replaced;
 mod rounds;

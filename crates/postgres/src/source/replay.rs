@@ -46,6 +46,10 @@ pub struct ReplaySource {
     to: Lsn,
     /// The tables whose rows are skipped.
     skipped_tables: Vec<Oid>,
+    /// Before this position, only the rows of new tables are events.
+    withheld_before: Option<Lsn>,
+    /// The commit LSN of the current transaction.
+    commit_lsn: Lsn,
     /// The copy of the slot, while the source is connected.
     copy: Option<String>,
     session: Option<ReplicationSession>,
@@ -58,13 +62,37 @@ impl ReplaySource {
     #[must_use]
     pub fn new(options: SourceOptions, from: Option<Lsn>, to: Lsn) -> Self {
         let done = watch::Sender::new(false);
-        Self { options: Arc::new(options), from, to, skipped_tables: Vec::new(), copy: None, session: None, done }
+        let (options, skipped_tables, commit_lsn) = (Arc::new(options), Vec::new(), Lsn::ZERO);
+        Self { options, from, to, skipped_tables, withheld_before: None, commit_lsn, copy: None, session: None, done }
     }
 
     /// Skips the rows of the tables in a fingerprint of a publication.
     #[must_use]
     pub fn skipping_tables_of(self, publication: &str) -> Self {
         Self { skipped_tables: publication::tables_of(publication), ..self }
+    }
+
+    /// Also returns the rows of new tables that the slot has before the start. A relay may have withheld them.
+    #[must_use]
+    pub fn with_withheld_rows(self) -> Self {
+        let has_new_tables = !self.options.changes.permits.is_empty();
+        let (from, withheld_before) = if has_new_tables { (None, self.from) } else { (self.from, None) };
+        Self { from, withheld_before, ..self }
+    }
+
+    /// Leaves out an event from before the start, unless it is a withheld row.
+    fn keep_withheld_rows(&mut self, change: &mut SourceChange, start: Lsn) {
+        let is_withheld = match *change {
+            SourceChange::Begin { commit_lsn, .. } => return self.commit_lsn = commit_lsn,
+            SourceChange::Insert { table, .. } | SourceChange::LateUpdate { table, .. } => {
+                self.options.changes.permits.iter().any(|new| new.oid == table && new.permit.since <= self.commit_lsn)
+            }
+            SourceChange::Message { transactional: true, .. } => false,
+            _ => return,
+        };
+        if self.commit_lsn < start && !is_withheld {
+            *change = SourceChange::Unrelated { count: 1 };
+        }
     }
 
     /// Becomes true when everything before the end is reported as stored.
@@ -132,6 +160,9 @@ impl ChangeSource for ReplaySource {
             && self.skipped_tables.contains(table)
         {
             frame = session.next_frame().await;
+        }
+        if let (Ok(Frame::Change { change, .. }), Some(start)) = (&mut frame, self.withheld_before) {
+            self.keep_withheld_rows(change, start);
         }
         if frame.is_err() {
             (self.session, self.copy) = (None, None);

@@ -12,6 +12,7 @@ mod child_table_tracker;
 mod consistent_point;
 mod decode;
 mod final_rows;
+mod follower;
 mod in_progress;
 mod large_rows;
 mod last_sample;
@@ -27,6 +28,7 @@ mod slot_tracker;
 pub(crate) mod standby_names;
 pub(crate) mod state;
 pub(crate) mod status_guard;
+mod table_states;
 pub(crate) mod visibility;
 mod walsender;
 
@@ -34,11 +36,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, watch as channel};
 use tokio::time::timeout;
 use waljet_event::{History, Lsn};
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::diagnosis::check_resume;
+use waljet_pipeline::tables::{PublishedTable, TableSet, TableState};
 use waljet_pipeline::{ChangeSource, Confirmed, FailureLog, Frame, Identity, Resume, binary};
 
 use crate::connect::commands::{self, Values};
@@ -49,7 +53,10 @@ use crate::connect::shared_connection::SharedControlConnection;
 use crate::connect::wire::Wire;
 use crate::error::{self, ROW_TOO_LONG, SLOT_MISSING, UNCONFIRMED};
 use crate::options::{Messages, SourceOptions};
+use crate::setup::publication::Published;
 use crate::setup::slot::{self, SlotState};
+use crate::source::finder::{FoundTables, TableFinder};
+use crate::source::replication::follower::TableFollower;
 use crate::source::replication::in_progress::Fallback;
 use crate::source::replication::last_sample::{CatalogSample, LastSample};
 use crate::source::replication::publication_watch::{
@@ -99,6 +106,10 @@ pub struct ReplicationSource {
     /// A large transaction that the last session could not receive while it was in progress (`streaming = on`).
     /// Streaming stays off until the slot has passed it.
     fallback: Option<Fallback>,
+    /// `None` if any change of the tables is left to a catch-up.
+    finder: Option<Arc<dyn TableFinder>>,
+    /// The fingerprint in the checkpoint, before the next connection.
+    stored: Option<String>,
 }
 
 impl ReplicationSource {
@@ -120,7 +131,25 @@ impl ReplicationSource {
             had_other_reader: false,
             binary: false,
             fallback: None,
+            finder: None,
+            stored: None,
         }
+    }
+
+    /// Lets tables come and go while the source is connected.
+    #[must_use]
+    pub fn following(self, finder: Option<Arc<dyn TableFinder>>) -> Self {
+        Self { finder, ..self }
+    }
+
+    /// Returns the state of each table, if the source can continue from the checkpoint's fingerprint without a catch-up.
+    async fn continue_stored(
+        &self,
+        control: &ControlConnection,
+        (found, published): (&FoundTables, &Published),
+    ) -> Result<Option<Vec<PublishedTable>>, Fault> {
+        let Some(known) = self.stored.as_deref().and_then(table_states::covered_by) else { return Ok(None) };
+        table_states::continued(control, (&known, &found.source), (found, published)).await
     }
 
     /// Returns the control connection, for a [`CheckpointTable`](crate::CheckpointTable).
@@ -146,14 +175,28 @@ impl ReplicationSource {
         self.control.put(Arc::clone(&control));
         let slot = self.verify_slot(&control, resume.map(|resume| resume.confirmed.lsn));
         let (timeouts, slot) = tokio::try_join!(SessionTimeouts::read(&control, &options), slot)?;
+        // No other relay reads the slot now, so none begins a copy after this comparison.
+        let found = OptionFuture::from(self.finder.as_ref().map(|finder| finder.find())).await.transpose()?;
+        let options = found.as_ref().map_or(options, |found| Arc::clone(&found.source));
+        self.options = Arc::clone(&options);
         // Check the publication. Comparing it with the previous connection's sample shows whether it was changed in
         // between, so that the server may have skipped rows.
         let position = ServerPosition::read(&control, &options, &self.state).await?;
         let standby_names = (&*position.standby_names, position.wal_end);
         note_standby_names(&self.state, standby_names, options.connect.application_name(), &options)?;
-        let (sample, published) = CatalogSample::read(&control, &options, position.wal_end, &self.state, None).await?;
+        let published = Published::read(&control, &options).await?;
+        let sample = CatalogSample::of(&published, &options, position.wal_end, &self.state, None);
+        let continued = match found.as_ref().filter(|_| sample.is_complete) {
+            Some(found) => Box::pin(self.continue_stored(&control, (found, &published))).await?,
+            None => None,
+        };
         let mut comparison = SampleComparison::Waiting;
-        self.verifier.send_modify(|verifier| comparison = verifier.compare(&sample));
+        self.verifier.send_modify(|verifier| {
+            if continued.is_some() {
+                verifier.continue_with(sample.fingerprint.clone());
+            }
+            comparison = verifier.compare(&sample);
+        });
         let relations = Relations::read(&control, &options).await?;
         if let Some(fault) = published.fault(&options).or_else(|| published.columns_fault(&options)) {
             let renamed = relations.renamed_since(&self.relations, &control).await?;
@@ -179,7 +222,12 @@ impl ReplicationSource {
         let identity = Identity {
             slot_confirmed,
             handed_over: self.had_other_reader && resume.is_some_and(|resume| !resume.from_slot),
-            publication: (!sample.is_uncertain).then_some(sample.fingerprint),
+            publication: match (&continued, &self.stored) {
+                (Some(_), stored) => stored.clone(),
+                // The rows of a new table must not be published before a catch-up has found its earlier ones.
+                (None, Some(_)) if !options.changes.pending.is_empty() => Some(sample.fingerprint),
+                (None, _) => (!sample.is_uncertain).then_some(sample.fingerprint),
+            },
             skipped: self.verifier.borrow().skipped,
             ..system
         };
@@ -201,7 +249,9 @@ impl ReplicationSource {
         self.fallback.take_if(|_| self.history != Some(identity.history));
         let streaming = options.streaming && self.fallback.is_none();
         walsender.values = Values { messages: options.messages != Messages::Off, binary, streaming };
-        let from = resume.map_or(Lsn::ZERO, |resume| resume.start());
+        // The slot has stayed before the rows that an earlier connection has withheld.
+        let is_copying = continued.iter().flatten().any(|table| matches!(table.state, TableState::Copying { .. }));
+        let from = resume.filter(|_| !is_copying).map_or(Lsn::ZERO, |resume| resume.start());
         walsender.start(&mut wire, from).await?;
         tracing::debug!(server = %control.endpoint, from = %from.max(slot_confirmed), "streaming");
         // Earlier catalog samples came from another cluster or timeline, and verify nothing on this one.
@@ -214,7 +264,11 @@ impl ReplicationSource {
         self.reported = Lsn::ZERO;
         self.wal_ends.send_replace(Lsn::ZERO);
         self.relations = relations.with_mapped_names_of(&self.relations, &options);
-        let session = self.start_session(control, wire, from.max(slot_confirmed), timeouts);
+        // An uncertain sample leaves the checkpoint's fingerprint as it is, until the next connection.
+        let tables = found.filter(|_| identity.publication.is_some()).map(|found| {
+            table_states::table_set(&found, continued.unwrap_or_else(|| table_states::all_covered(&found, &published)))
+        });
+        let session = self.start_session(control, wire, (from.max(slot_confirmed), timeouts), tables);
         self.session.insert(session).set_walsender(walsender, self.fallback);
         Ok(identity)
     }
@@ -260,8 +314,8 @@ impl ReplicationSource {
         &self,
         control: Arc<ControlConnection>,
         wire: Wire<ServerSocket>,
-        start: Lsn,
-        timeouts: SessionTimeouts,
+        (start, timeouts): (Lsn, SessionTimeouts),
+        tables: Option<Arc<TableSet>>,
     ) -> ReplicationSession {
         let verified_lsn = self.verifier.borrow().verified_lsn();
         let (verification, verification_receiver) =
@@ -278,6 +332,14 @@ impl ReplicationSource {
             state: self.state.clone(),
         });
         let barrier = self.options.wait_until_visible.then(|| VisibilityBarrier::new(Arc::clone(&probe)));
+        let follower = |(finder, tables): (_, &Arc<TableSet>)| {
+            TableFollower::new(
+                (finder, Arc::clone(&probe)),
+                tables.published.clone().unwrap_or_default(),
+                self.relations.clone(),
+            )
+        };
+        let (follower, following) = self.finder.clone().zip(tables.as_ref()).map(follower).unzip();
         let watcher = PublicationWatcher {
             options: self.options.clone(),
             control: Some(control),
@@ -294,6 +356,7 @@ impl ReplicationSource {
             last_sample: LastSample::default(),
             child_table_tracker: child_table_tracker::ChildTableTracker::default(),
             slot_tracker: SlotTracker::new(self.options.heartbeat, Instant::now()),
+            follower,
             logged: FailureLog::default(),
         };
         let watching = async move {
@@ -306,7 +369,11 @@ impl ReplicationSource {
         };
         let (read_budget, guard) = (self.options.read_budget, Some(StatusGuard(probe)));
         let start_options = SessionStart { start, reported: self.reported, read_budget, timeouts, guard };
-        ReplicationSession::start(wire, start_options, self.relations.clone(), verification_receiver)
+        let mut session = ReplicationSession::start(wire, start_options, self.relations.clone(), verification_receiver);
+        if let Some((tables, following)) = tables.zip(following) {
+            session.follow(tables, following);
+        }
+        session
             .with_watcher(watching, WatcherReports { snapshots, end, state: self.watch() })
             .with_visibility_barrier(barrier)
     }
@@ -339,6 +406,10 @@ impl ChangeSource for ReplicationSource {
 
     fn wal_ends(&self) -> Option<channel::Receiver<Lsn>> {
         Some(self.wal_ends.subscribe())
+    }
+
+    fn expect_publication(&mut self, stored: Option<&str>) {
+        self.stored = stored.map(str::to_owned);
     }
 
     fn skips(&self) -> bool {

@@ -14,7 +14,7 @@
 //! The server keeps all selected rows before the first one is returned (see `kept_rows`). So each source has exactly one
 //! snapshot, whatever happens to the tables while it is read.
 
-mod kept_rows;
+pub(super) mod kept_rows;
 mod preview;
 mod times;
 mod without_slot;

@@ -133,6 +133,11 @@ fn not_ready(status: &PipelineStatus) -> Option<Hint> {
 }
 
 impl StatusViews {
+    /// Returns whether the relay reads its source, or stands by to do so.
+    pub(crate) fn is_at_work(&self) -> bool {
+        self.is_reading() || self.snapshot().is_standby()
+    }
+
     /// Records why the relay is not running.
     pub fn set_idle(&self, idle: Idle) {
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(idle);

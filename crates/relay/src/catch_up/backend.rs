@@ -24,18 +24,15 @@ use waljet_pipeline::restore::catch_up::{
 use waljet_pipeline::{IdDigest, IdSet, OutboxTable, ReplaySelection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::coverage::reject_switch;
-use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};
-use waljet_postgres::installation::{Installation, copied_at};
+use waljet_postgres::installation::earlier_rows::StreamBefore;
 use waljet_postgres::slot::{self, LONG_CREATE_TIMEOUT};
-use waljet_postgres::sql::quote_ident;
-use waljet_postgres::time_zone::value_at;
-use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{
     AgeColumns, Failover, Pending, PolledTable, ReplaySource, SlotLifetime, SlotState, TableName, TableOptions,
     TableRows, TableSource, are_same_tables, unchanged_tables,
 };
 
 use super::owner::{ChangedTables, RecoveryLock};
+use super::row_filters::{RowFilters, narrow};
 use crate::{CheckpointStore, RelayOptions, checkpoint, coverage, journal};
 
 /// How a catch-up creates its slot.
@@ -87,31 +84,8 @@ pub(super) struct RecoveryServers<Lock = Arc<RecoveryLock>> {
     pub(super) dropped: Vec<String>,
 }
 
-/// Builds the SQL condition for the rows of a table that a catch-up may publish. `None` selects all rows.
-///
-/// - `copied_at` is the time at which this database was copied from another. Older rows belong to the original.
-/// - `unsent` matches the rows that the first start of `waljet serve` left unsent.
-/// - `earlier` matches the rows that existed before the relay was set up.
-fn row_filter(
-    (table, name): (&OutboxTable, &TableName),
-    copied_at: Option<&str>,
-    unsent: Option<&str>,
-    earlier: Option<&str>,
-) -> Result<Option<String>, Fault> {
-    let mut conditions = Vec::new();
-    if let (Some(column), Some(time)) = (table.columns.created_at.as_deref(), copied_at) {
-        let time = value_at(name, column, &table.columns.created_at_zone, time)?;
-        conditions.push(format!("{} >= {time}", quote_ident(column)));
-    }
-    for excluded in [unsent, earlier].into_iter().flatten() {
-        // Unlike NOT, this keeps a row for which the condition is NULL.
-        conditions.push(format!("({excluded}) IS NOT TRUE"));
-    }
-    Ok((!conditions.is_empty()).then(|| conditions.join(" AND ")))
-}
-
 impl RecoveryServers<()> {
-    /// Creates a read-only backend. Reads from the database which rows must never be published (see [`row_filter`]).
+    /// Creates a read-only backend.
     pub(super) async fn read(config: &RelayOptions, compare: Compare) -> Result<Self, Fault> {
         // Another relay may have published the rows of a new table since the options were narrowed.
         let changes = coverage::read(config).await?;
@@ -119,7 +93,7 @@ impl RecoveryServers<()> {
             return Err(Fault { action: Action::Retry, ..fault });
         }
         let mut config = config.with_existing_columns().await?;
-        config.source.changes.pending = changes.pending;
+        (config.source.changes.pending, config.source.changes.permits) = (changes.pending, changes.permits);
         let tables = Vec::from_iter(config.tables());
         // A polling relay notices this when it takes its lease.
         let uses_snapshot = compare == Compare::Unconfirmed && config.checkpoint.store == CheckpointStore::Postgres;
@@ -130,23 +104,8 @@ impl RecoveryServers<()> {
         {
             reject_switch(&config.source, name, table.columns.xid.as_deref()).await?;
         }
-        let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
-        let unsent = Box::pin(Installation::inspect(&config.source)).await?.unsent_rows().await?;
-        let unsent = unsent.and_then(|unsent| unsent.condition);
         let ages = AgeColumns::of(&config.source.connect, &tables).await?;
-        let EarlierRows { mut conditions, stream: stream_before, by_condition } =
-            Box::pin(EarlierRows::read(&config.source, &tables)).await?;
-        // Earlier rows existed before the relay was set up. `Compare::All` asks to publish them, too, unless the
-        // operator has excluded them with the `--where` condition of a backfill.
-        if compare == Compare::All && !by_condition {
-            conditions.fill(None);
-        }
-        let mut filters = Vec::new();
-        for ((table, name), earlier) in tables.into_iter().zip(conditions) {
-            // Only the default outbox table can have unsent rows.
-            let unsent = if *name == TimerOptions::default_outbox() { unsent.as_deref() } else { None };
-            filters.push(row_filter((table, name), copied_at.as_deref(), unsent, earlier.as_deref())?);
-        }
+        let RowFilters { conditions: filters, stream_before } = RowFilters::read(&config, compare).await?;
         Ok(Self {
             config,
             new_slot: NewSlot::default(),
@@ -194,12 +153,7 @@ impl RecoveryServers<()> {
 impl<Lock> RecoveryServers<Lock> {
     /// Adds a further SQL condition to the filter of each table. `None` leaves that table's filter as it is.
     pub(super) fn narrow(&mut self, conditions: impl IntoIterator<Item = Option<String>>) {
-        for (filter, condition) in self.filters.iter_mut().zip(conditions) {
-            *filter = match (condition, filter.take()) {
-                (Some(added), Some(existing)) => Some(format!("({added}) AND ({existing})")),
-                (added, existing) => added.or(existing),
-            };
-        }
+        narrow(&mut self.filters, conditions);
     }
 
     /// Returns the tables whose rows are read, each with its index.
@@ -253,7 +207,7 @@ impl<Lock> RecoveryServers<Lock> {
 
     /// Creates a source that reads the slot's WAL up to `to`.
     pub(super) fn slot_source(&self, slot: &KeptSlot, to: Lsn) -> ReplaySource {
-        ReplaySource::new(self.config.source.clone(), Some(slot.from), to)
+        ReplaySource::new(self.config.source.clone(), Some(slot.from), to).with_withheld_rows()
     }
 
     /// The stream, and the subject filter of its events.
@@ -282,7 +236,7 @@ impl RecoveryBackend for RecoveryServers {
         }
         let RelayOptions { nats, stream, .. } = &self.config;
         let client = Box::pin(waljet_jetstream::connect(nats)).await?;
-        Ok(journal::recorder(&self.config, None, StreamOfJournal::on_client(&client, nats, stream)))
+        Ok(journal::recorder((&self.config, None), None, StreamOfJournal::on_client(&client, nats, stream)))
     }
 
     fn now(&self) -> Timestamp {
@@ -291,6 +245,10 @@ impl RecoveryBackend for RecoveryServers {
 
     fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool {
         are_same_tables(before, now)
+    }
+
+    fn may_have_withheld_rows(&self) -> bool {
+        !self.config.source.changes.permits.is_empty()
     }
 
     fn leave_out_unchanged_tables(&mut self, before: &str, now: &str) {

@@ -1,6 +1,7 @@
 //! Treats the built-in store (the size-limited NATS storage of `waljet serve`) as a [`Cache`] of the newest events, and
 //! tells the eviction logic which events the readers (consumers and webhook endpoints) still need.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -10,14 +11,15 @@ use waljet_postgres::{ReadTargets, reader_positions};
 
 use super::rows::Tables;
 use crate::RelayOptions;
+use crate::live_tables::{CurrentOptions, LiveTables};
 
 /// How long the relay waits for the database of another service.
 const OTHER_DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the cache if the stream is in the built-in store, and otherwise `None`.
-pub(super) fn cache(config: &RelayOptions) -> Option<Cache> {
+pub(super) fn cache(config: &RelayOptions, tables: Option<&Arc<LiveTables>>) -> Option<Cache> {
     let other_databases = Mutex::new(vec![Vec::new(); config.reader_databases.len()]);
-    Some(Cache::new(capacity(config)?, CacheBacking { config: config.clone(), other_databases }))
+    Some(Cache::new(capacity(config)?, CacheBacking { config: CurrentOptions::new(config, tables), other_databases }))
 }
 
 /// Returns how much the stream may hold before old events are evicted. `None` unless it is in the built-in store.
@@ -32,7 +34,7 @@ pub(crate) fn capacity(config: &RelayOptions) -> Option<Capacity> {
 /// The database behind the cache. It keeps no connection open, since evictions are rare.
 #[derive(Debug)]
 struct CacheBacking {
-    config: RelayOptions,
+    config: CurrentOptions,
     /// The last known reader positions in each other database. They are used while that database does not respond.
     other_databases: Mutex<Vec<Vec<ReaderPosition>>>,
 }
@@ -40,14 +42,14 @@ struct CacheBacking {
 impl Backing for CacheBacking {
     fn lowest_ack_floor(&self) -> Call<'_, Option<u64>> {
         Box::pin(async move {
-            let record = crate::durables::recorded_if_any(&self.config).await?;
+            let record = crate::durables::recorded_if_any(&self.config.get()).await?;
             Ok(record.and_then(|record| record.consumers.values().map(|consumer| consumer.ack_floor).min()))
         })
     }
 
     fn readers(&self) -> Call<'_, Vec<ReaderPosition>> {
         Box::pin(async move {
-            let RelayOptions { source, stream, target_replays, reader_databases, .. } = &self.config;
+            let RelayOptions { source, stream, target_replays, reader_databases, .. } = &*self.config.get();
             let targets = ReadTargets::ForEviction(target_replays);
             let mut all = reader_positions(&source.connect, &stream.stream, Some(targets)).await?;
             let mut other_databases = self.other_databases.lock().await;
@@ -65,6 +67,6 @@ impl Backing for CacheBacking {
     }
 
     fn has_rows<'a>(&'a self, entries: &'a [JournalEntry]) -> Call<'a, Vec<bool>> {
-        Box::pin(async move { Tables::new(&self.config).exist(entries).await })
+        Box::pin(async move { Tables::new(&self.config.get()).exist(entries).await })
     }
 }

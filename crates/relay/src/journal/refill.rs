@@ -153,7 +153,7 @@ impl<B: BrokerView> Attempt<'_, B> {
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
         let stream = sink.stream_of_journal();
         let stream = if config.has_own_broker { stream.of_built_in_server() } else { stream };
-        let (originals, cache) = (OriginalMessages::for_repair(config).await?, cache(config));
+        let (originals, cache) = (OriginalMessages::for_repair(config).await?, cache(config, None));
         let mut refill = Refill { journal, stream: &stream, sink, originals, cache };
         if let Some(consumers) = &consumers {
             Box::pin(consumers.fill_for_muted(&mut refill, on_progress)).await?;

@@ -140,7 +140,7 @@ impl<'a> StandbyStream<'a> {
         let (config, journal) = (self.config, &self.journal);
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
         let stream = sink.stream_of_journal().of_built_in_server();
-        let (originals, cache) = (OriginalMessages::new(config), cache(config));
+        let (originals, cache) = (OriginalMessages::new(config), cache(config, None));
         let mut refill = Refill { journal, stream: &stream, sink, originals, cache };
         // The journal is not empty, so rows will be needed: connect to their tables in the background now.
         if head.end >= head.floor {

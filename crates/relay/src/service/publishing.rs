@@ -4,44 +4,44 @@
 //! repair. The temporary relay of `waljet repair` has no background tasks, and stops when it has reached its target.
 
 use std::panic::resume_unwind;
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::field::display;
 use tracing::{info, warn};
-use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, Finding, Hint, counted};
 use waljet_jetstream::JetStreamSink;
 use waljet_job::error::ABORTED;
 use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_pipeline::diagnosis::gap::with_new_slot;
-use waljet_pipeline::error::{NOT_DRAINED, PUBLICATION_CHANGED, SLOT_INVALIDATED, WAL_REMOVED};
+use waljet_pipeline::error::{NOT_DRAINED, SLOT_INVALIDATED, WAL_REMOVED};
 use waljet_pipeline::restore::catch_up::Policy;
 use waljet_pipeline::{Pipeline, Stopped};
 use waljet_postgres::installation::backfill;
 
 use super::repairing::LOCK_QUERY_TIMEOUT;
 use super::{RelayService, with_heartbeat};
-use crate::assemble::{Gap, StatusViews, assemble};
+use crate::assemble::{Gap, StatusViews, assemble_following};
 use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
+use crate::live_tables::CurrentOptions;
 use crate::preflight::Preflight;
 use crate::source::RelaySource;
 use crate::spans::Traces;
-use crate::{RelayOptions, boundary, coverage, durables, journal, observe, retention, timers};
+use crate::{RelayOptions, boundary, durables, journal, observe, retention, timers};
 
 impl RelayService<'_> {
-    /// Checks both servers, and publishes events. With `only_checks`, it asks for a catch-up instead.
+    /// Checks both servers, and publishes events.
     pub(super) async fn publish(
         &self,
         gap: Gap,
-        only_checks: bool,
         traces: Option<&Traces>,
         shutdown: &mut Shutdown,
     ) -> Result<(), Failure> {
         let config = self.config;
-        let mut relay = assemble(config, gap, &self.process)?;
+        let mut relay = assemble_following(config, self.tables.as_ref(), gap, &self.process)?;
         if let Some(traces) = traces {
             relay = traces.follow(relay)?;
         }
@@ -58,18 +58,15 @@ impl RelayService<'_> {
         let control = relay.pipeline.source().control();
         // `--catch-up` acts like the setting: the checks then report a lost slot as a gap even if the stream has never
         // had an event.
-        // Each new tenant restarts the relay, so the others would wait for some queries about each of their tables.
-        let checked = if self.has_checked_tables { coverage::without_known_matches(config) } else { config.clone() };
-        let check_options = Box::new(RelayOptions { catches_up: self.flags().policy() == Policy::Any, ..checked });
+        let check_options =
+            Box::new(RelayOptions { catches_up: self.flags().policy() == Policy::Any, ..config.clone() });
         let checks = async {
             let preflight = Preflight::make(&check_options, &control).await;
             // The relay of a repair is never a standby.
             if self.repair_target.is_none() {
                 self.process.standby.record_preflight(&preflight);
             }
-            let preflight_result = evaluate_preflight(preflight, |warning| {
-                self.process.is_new_warning(warning) || !self.has_checked_tables
-            });
+            let preflight_result = evaluate_preflight(preflight);
             // An unfinished backfill is reported instead of any other fault, because no other hint works until it is
             // finished. If this query fails, go on: the pipeline reports an unresponsive database.
             if let Ok(Ok(Some(fault))) =
@@ -84,11 +81,6 @@ impl RelayService<'_> {
             () = shutdown.draining() => return Err(stopped_before_connecting()),
             preflight_result = with_heartbeat(&relay.views, checks) => preflight_result?,
         }
-        if only_checks {
-            let fault =
-                Fault::acting(PUBLICATION_CHANGED, Action::Gap, "the slot may lack the first rows of a new table");
-            return Err(Failure { exit: Exit::Gap, faults: vec![fault.hint(CatchUp)] });
-        }
         if gap == Gap::Accept
             && let Err(fault) = Box::pin(journal::note_accepted(config, observe::gap(config))).await
         {
@@ -98,11 +90,14 @@ impl RelayService<'_> {
             let reached = Box::pin(repair_target.reached(config, &relay.views));
             return require_confirmed(Box::pin(run_pipeline(relay.pipeline, reached, shutdown)).await?, &relay.views);
         }
-        let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
-        let boundary = Box::pin(boundary::run(config, relay.pipeline.source().shared_connection(), &relay.views));
+        let (current, views) = (CurrentOptions::new(config, self.tables.as_ref()), &relay.views);
+        let timers = Box::pin(timers::until_stop(current.clone(), &control, views, shutdown.clone()));
+        let shared = &relay.pipeline.source().shared_connection();
+        let boundary = |config: Arc<RelayOptions>| async move { boundary::run(&config, shared.clone(), views).await };
+        let boundary = Box::pin(current.clone().run(|_, _| true, boundary));
+        let clean_up = current.run(|_, _| true, |config| async move { retention::run(&config, views).await });
         // Do not record while the stream has a hole (a lost message in its middle). Consumers skip the hole, and its
         // repair needs the positions that they had before.
-        let views = &relay.views;
         let is_complete = || views.is_reading() && views.sink.borrow().connected && views.holes().is_none();
         let complete_to = || views.checkpoint().stream_sequence.filter(|_| is_complete());
         let consumers =
@@ -122,7 +117,7 @@ impl RelayService<'_> {
             never = consumers => match never {},
             never = Box::pin(handshake) => match never {},
             never = relay.views.count_nats_disconnects() => match never {},
-            never = Box::pin(retention::run(config, &relay.views)) => match never {},
+            never = Box::pin(clean_up) => match never {},
         }
     }
 }
@@ -139,12 +134,11 @@ async fn record_first_consumers(config: &RelayOptions) {
 }
 
 /// Logs the checks of both servers. A fault that may be temporary is left to the pipeline, which retries. Any other
-/// fault stops the start. `is_logged` selects the warnings, which must not be repeated for each new tenant.
-fn evaluate_preflight(preflight: Preflight, is_logged: impl Fn(&str) -> bool) -> Result<(), Failure> {
+/// fault stops the start.
+fn evaluate_preflight(preflight: Preflight) -> Result<(), Failure> {
     for (end, check) in preflight.checks() {
         match &check.finding {
             Finding::Good(found) => tracing::debug!(end, check = check.name, found, "check passed"),
-            Finding::Warning { message, .. } if !is_logged(message) => {}
             Finding::Warning { message, .. } => {
                 warn!(
                     target: "waljet_checks",

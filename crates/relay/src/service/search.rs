@@ -1,17 +1,19 @@
 //! Searches for the tables of the patterns while the relay runs, and records how far it has searched.
 //!
-//! A relay with a slot stops by itself at the first row of a table that it does not know. The search finds the other
+//! A relay with a slot asks by itself at the first row of a table that it does not know. The search finds the other
 //! new tables: those that are polled, and those that the publication lacks.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 use waljet_pipeline::next_aligned_tick;
+use waljet_postgres::Moment;
 use waljet_postgres::installation::coverage::note_search;
 use waljet_postgres::installation::patterns::search;
-use waljet_postgres::{Moment, SourceOptions};
 
 use super::RelayService;
+use crate::live_tables::LiveTables;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many tables are found per [`INTERVAL`], on average.
@@ -20,23 +22,26 @@ const TABLES_PER_INTERVAL: u32 = 500;
 const IDLE_RECORD_INTERVAL: Duration = Duration::from_secs(60);
 
 impl RelayService<'_> {
-    /// Waits until other tables match than those of `source`. A failed query is repeated, and the relay itself reports
-    /// a database that does not respond.
-    pub(super) async fn until_other_tables_match(&self, source: &SourceOptions) {
-        let known = &source.patterns.matched;
-        let interval = INTERVAL * (1 + known.len() as u32 / TABLES_PER_INTERVAL);
+    /// Has the tables compared whenever others match. A failed query is repeated, and the relay itself reports a
+    /// database that does not respond.
+    pub(super) async fn search_patterns(&self, tables: &LiveTables) -> Infallible {
         let mut unrecorded: Option<Moment> = None;
         // The number of settled events at the last moment that was taken, and its time.
         let mut taken: Option<(u64, Instant)> = None;
         loop {
-            sleep_until(next_aligned_tick(interval)).await;
+            let intervals = 1 + tables.compared().all.source.tables.len() as u32 / TABLES_PER_INTERVAL;
+            sleep_until(next_aligned_tick(INTERVAL * intervals)).await;
+            let (views, compared) = (self.handle.views(), tables.compared());
+            let (source, known) = (&compared.all.source, &compared.all.source.patterns.matched);
+            // Each step of a repair compares the tables by itself.
+            if !views.is_at_work() {
+                continue;
+            }
             let Ok(found) = search(source).await else { continue };
-            let still_known = found.tables.iter().filter(|(name, oid)| known.get(name) == Some(oid)).count();
-            let views = self.handle.views();
-            // A new table does not interrupt a catch-up, which would never end while tenants keep coming.
-            let is_at_work = views.is_reading() || views.snapshot().is_standby();
-            if still_known < known.len() || is_at_work && found.tables.len() > still_known {
-                return;
+            if found.tables.len() != known.len() || found.tables.iter().any(|(name, oid)| known.get(name) != Some(oid))
+            {
+                tables.compare().await.ok();
+                continue;
             }
             if !views.is_reading() {
                 continue;

@@ -10,6 +10,7 @@
 //!
 //! A *history* is a cluster's system identifier together with a timeline. LSNs are comparable only within one history.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -17,6 +18,7 @@ use waljet_event::{Lsn, Timestamp};
 
 use super::schedule::Due;
 use super::snapshots::SnapshotTracker;
+use crate::tables::TableSet;
 use crate::{Checkpoint, Confirmed, FailureLog, LastCommit, LowWatermark, Replace, SavedWatermark, StreamMark};
 
 /// How many bytes of WAL an idle relay's position must advance to be saved without delay. The threshold exists because
@@ -99,6 +101,8 @@ struct Publication {
     settings: String,
     /// Whether the publication may have skipped rows.
     may_skip: bool,
+    /// The tables, once the source has named them. Their entries then take the place of `settings`.
+    tables: Option<Arc<TableSet>>,
 }
 
 /// What the checkpoint writer knows about the store and the current connection.
@@ -113,6 +117,8 @@ pub(super) struct State {
     /// published, so that a recovery from the outbox table can skip those rows.
     pub(super) snapshots: SnapshotTracker,
     publication: Option<Publication>,
+    /// From this position on, a checkpoint covers other tables than the saved one.
+    tables_change_at: Option<Lsn>,
     pub(super) gap: GapState,
     /// Whether the current connection has shown that the database was not restored to an earlier state. Until then,
     /// nothing is saved: a new position would overwrite the checkpoint that reveals the restore.
@@ -120,6 +126,8 @@ pub(super) struct State {
     /// How many source connections were made. Until the sink task has seen the latest one, its position may refer to
     /// WAL that a restored database no longer has.
     pub(super) connections: u64,
+    /// A position that is saved without delay.
+    pub(super) urgent: Lsn,
     /// Rate-limits the logging of failed saves.
     pub(super) logged: FailureLog,
 }
@@ -132,9 +140,11 @@ impl State {
             tried: None,
             snapshots: SnapshotTracker::default(),
             publication: None,
+            tables_change_at: None,
             gap: GapState::None,
             is_history_verified: false,
             connections: 0,
+            urgent: Lsn::ZERO,
             logged: FailureLog::default(),
         }
     }
@@ -160,7 +170,10 @@ impl State {
             StoreContent::Empty | StoreContent::Unusable => return Due::Never,
         };
         let moved = bytes_past(saved, confirmed);
-        if progress.has_other_stream_than(saved)
+        if saved.confirmed.lsn < self.urgent && self.urgent <= confirmed.lsn {
+            Due::At(self.saved_at)
+        } else if progress.has_other_stream_than(saved)
+            || self.has_other_tables_at(confirmed.lsn)
             || self.snapshots.is_worth_saving(confirmed.lsn)
             || moved >= IMMEDIATE_SAVE_BYTES
         {
@@ -188,13 +201,14 @@ impl State {
             Some(snapshot) => Some(snapshot.visible.clone()),
             None => saved_snapshot.cloned(),
         };
+        let confirmed = resume(Some(confirmed), saved)?;
         let next = Checkpoint {
-            confirmed: resume(Some(confirmed), saved)?,
+            confirmed,
             last_commit: progress.last_commit.or_else(|| saved?.last_commit),
             stream: progress.stream.clone().or_else(|| saved?.stream.clone()),
             low_watermark: None,
             visible,
-            publication: self.publication(),
+            publication: self.publication_at(confirmed.lsn),
             gap: None,
             at,
         };
@@ -219,7 +233,7 @@ impl State {
         {
             let settings = text.trim_end_matches(MAY_SKIP).to_owned();
             let may_skip = text.ends_with(MAY_SKIP);
-            self.publication = Some(Publication { settings, may_skip });
+            self.publication = Some(Publication { settings, may_skip, tables: None });
         }
         self.content = StoreContent::Saved(stored);
     }
@@ -237,21 +251,50 @@ impl State {
     }
 
     pub(super) fn set_publication(&mut self, settings: String) {
-        self.publication = Some(Publication { settings, may_skip: false });
+        self.publication = Some(Publication { settings, may_skip: false, tables: None });
+        self.tables_change_at = None;
     }
 
-    /// Returns the publication's settings as a checkpoint stores them.
-    pub(super) fn publication(&self) -> Option<String> {
-        let Publication { settings, may_skip } = self.publication.as_ref()?;
-        Some(if *may_skip { format!("{settings}{MAY_SKIP}") } else { settings.clone() })
+    pub(super) fn set_tables(&mut self, tables: Arc<TableSet>) {
+        if let Some(publication) = self.publication.as_mut().filter(|_| tables.published.is_some()) {
+            publication.tables = Some(tables);
+            self.compare_tables();
+        }
+    }
+
+    /// Returns the publication's settings as a checkpoint at this position stores them.
+    pub(super) fn publication_at(&self, confirmed: Lsn) -> Option<String> {
+        let Publication { settings, may_skip, tables } = self.publication.as_ref()?;
+        let settings = tables.as_ref().and_then(|tables| tables.fingerprint_at(confirmed)).unwrap_or(settings.clone());
+        Some(if *may_skip { format!("{settings}{MAY_SKIP}") } else { settings })
+    }
+
+    /// Returns whether a checkpoint at this position would cover other tables than the saved one.
+    pub(super) fn has_other_tables_at(&self, confirmed: Lsn) -> bool {
+        self.saved().zip(self.tables_change_at).is_some_and(|(saved, at)| at <= confirmed.max(saved.confirmed.lsn))
+    }
+
+    /// Notes a saved checkpoint.
+    pub(super) fn record_saved(&mut self, checkpoint: Checkpoint) {
+        (self.content, self.saved_at) = (StoreContent::Saved(checkpoint), Instant::now());
+        self.compare_tables();
+    }
+
+    /// Sets [`tables_change_at`](Self::tables_change_at).
+    fn compare_tables(&mut self) {
+        let tables = self.publication.as_ref().and_then(|publication| publication.tables.as_ref());
+        self.tables_change_at = tables.zip(self.saved()).and_then(|(tables, saved)| {
+            let lsn = saved.confirmed.lsn;
+            if self.publication_at(lsn) == saved.publication { tables.next_covered_after(lsn) } else { Some(Lsn::ZERO) }
+        });
     }
 
     /// Records that rows may have been skipped. Returns a checkpoint that says so, or `None` if none needs to be saved.
     pub(super) fn mark_skipped(&mut self) -> Option<Checkpoint> {
         self.publication.as_mut()?.may_skip = true;
-        let publication = self.publication();
-        let latest = self.latest().filter(|latest| latest.publication != publication)?;
-        Some(Checkpoint { publication, ..latest })
+        let latest = self.latest()?;
+        let publication = self.publication_at(latest.confirmed.lsn);
+        (latest.publication != publication).then_some(Checkpoint { publication, ..latest })
     }
 
     /// Returns the position of the sink task, if it may be stored and reported to the server.

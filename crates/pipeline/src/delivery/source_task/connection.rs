@@ -32,7 +32,9 @@ struct CheckedConnection {
 impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
     /// Connects, and prepares all parts for the new connection. Returns the item that tells the sink task about it.
     pub(super) async fn open_connection(&mut self) -> Result<SourceItem, Fault> {
-        self.status_tracker.source_state(ConnectionState::Connecting);
+        if !self.is_routine_reconnect {
+            self.status_tracker.source_state(ConnectionState::Connecting);
+        }
         let CheckedConnection { mut identity, reached, stored } = self.connect().await?;
         let slot = identity.slot_confirmed;
         let start = self.resume_position(&identity, reached);
@@ -94,6 +96,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 from_slot: own.is_none() && !self.replay_window.is_on(),
                 stored: trusted.is_some(),
             });
+            self.source.expect_publication(stored.as_ref().and_then(|stored| stored.publication.as_deref()));
             let fault = match self.source.connect(from).await {
                 Ok(mut identity) => match find_gap(trusted, &identity) {
                     Some(fault) if !self.accept_gap => fault,

@@ -86,6 +86,8 @@ async fn source_task(slot: u64) -> (Tested, watch::Sender<Requests>) {
         resume: None,
         drain: DrainDeadline::new(options.drain_timeout),
         unfinished: None,
+        last_mark: Lsn::ZERO,
+        is_routine_reconnect: false,
     };
     (source_task, sender)
 }

@@ -84,6 +84,7 @@ impl Recovery {
         let evidence = Box::pin(initial.journal_evidence(recorder.as_ref(), backend.now())).await?;
         let known = initial.snapshot_of_published_rows(backend, &catch_up, evidence.as_ref()).await?;
         rows::check_unique_ids(backend, known.as_ref()).await?;
+        let may_be_nothing = may_be_nothing && !backend.may_have_withheld_rows();
         if may_be_nothing && initial.close_if_complete(backend, &catch_up, known.as_ref()).await? {
             return Ok(None);
         }

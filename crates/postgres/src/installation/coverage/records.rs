@@ -1,9 +1,11 @@
 //! Reads and writes `waljet.covered_table`, together with the list of tables in the checkpoint.
 
 use serde::Deserialize;
+use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pipeline::TableIdentity;
 use waljet_pipeline::poll::POLLED;
+use waljet_pipeline::tables::CopyPermit;
 use waljet_schema::dollar_quoted;
 
 use crate::connect::control_connection::ControlConnection;
@@ -19,7 +21,7 @@ pub(crate) const TABLE: &str = "covered_table";
 pub(super) const CONTEXT: &str = "compare the outbox tables with those of the checkpoint";
 
 /// A row of `waljet.covered_table`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub(super) struct Record {
     pub(super) name: String,
     pub(super) oid: u32,
@@ -28,6 +30,10 @@ pub(super) struct Record {
     /// Whether the checkpoint has yet to reach `not_before`: the end of the excluded rows of a new table, or a position
     /// after the last rows of a dropped one.
     pub(super) is_early: bool,
+    /// The value of `not_before`, or zero.
+    pub(super) since: u64,
+    /// Whether a relay has begun to publish the first rows of a table with this OID.
+    pub(super) has_begun: bool,
     /// The last recorded search for a pattern, or the one before a waiting table was found.
     pub(super) search: Option<Moment>,
     /// Set for a table that has matched a pattern.
@@ -46,12 +52,17 @@ pub(super) const PENDING: [(&str, Pending); 3] =
 
 impl Record {
     pub(super) fn new(table: &TableName, oid: u32, state: &str) -> Self {
-        Self { name: table.quoted(), oid, state: state.to_owned(), is_early: false, search: None, identity: None }
+        Self { name: table.quoted(), oid, state: state.to_owned(), ..Self::default() }
     }
 
     /// Returns the record of a configured table.
     pub(super) fn of(source: &SourceOptions, table: &TableName, oid: u32, state: &str) -> Self {
         Self { identity: source.patterns.identities.get(table).cloned(), ..Self::new(table, oid, state) }
+    }
+
+    pub(super) fn permit(&self) -> CopyPermit {
+        let may_be_published = self.has_begun || self.pending() == Some(Pending::Returned);
+        CopyPermit { since: Lsn(self.since), may_be_published }
     }
 
     pub(super) fn pending(&self) -> Option<Pending> {
@@ -92,7 +103,8 @@ impl Stored {
         let sql = format!(
             "SELECT json_build_object('publication', publication, 'polled', array_remove({}::oid[], NULL)::bigint[], 'records', ARRAY( \
                SELECT json_build_object('name', outbox_name, 'oid', outbox::bigint, 'state', state, \
-                 'is_early', (not_before > confirmed_lsn) IS TRUE, 'search', CASE WHEN searched_at IS NOT NULL THEN \
+                 'is_early', (not_before > confirmed_lsn) IS TRUE, 'since', coalesce(not_before - '0/0', 0), \
+                 'has_begun', to_jsonb(covered_table) ->> 'copy_began_at' IS NOT NULL, 'search', CASE WHEN searched_at IS NOT NULL THEN \
                    json_build_object('at', searched_at, 'xid', searched_xid::text::numeric) END, \
                  'identity', CASE WHEN id_name IS NOT NULL THEN json_build_object('id_name', id_name, 'key_scope', key_scope) END) \
                FROM waljet.{TABLE} WHERE slot = own.slot AND (outbox <> 0 OR not_before > confirmed_lsn)), 'has_run', stream IS NOT NULL, \
@@ -158,7 +170,8 @@ pub(super) fn upsert(rows: &str) -> String {
            id_name, key_scope) {rows} ON CONFLICT (slot, outbox_name) \
          DO UPDATE SET (not_before, outbox, state, searched_at, searched_xid, id_name, key_scope) = \
            (EXCLUDED.not_before, EXCLUDED.outbox, EXCLUDED.state, EXCLUDED.searched_at, EXCLUDED.searched_xid, \
-            EXCLUDED.id_name, EXCLUDED.key_scope) \
+            EXCLUDED.id_name, EXCLUDED.key_scope), \
+           copy_began_at = CASE WHEN EXCLUDED.outbox = own.outbox AND EXCLUDED.state <> '{COVERED}' THEN own.copy_began_at END \
          WHERE EXCLUDED.state NOT IN ('{WAITING}', '{PATTERN}') \
            OR EXCLUDED.id_name IS NOT NULL AND EXCLUDED.outbox <> own.outbox RETURNING NULL"
     )

@@ -37,9 +37,10 @@ impl PolledDatabase {
     /// the snapshot to new tables, so these do not count.
     pub fn is_covered_by<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, Result<bool, Fault>> {
         Box::pin(async move {
+            let options = self.options();
             let Some(visible) = &checkpoint.visible else { return Ok(false) };
-            let is_old = |table: &&PolledTable| !self.options.changes.is_new(&table.name);
-            let tables: Vec<&PolledTable> = self.options.polled_tables().iter().filter(is_old).collect();
+            let is_old = |table: &&PolledTable| !options.changes.is_new(&table.name);
+            let tables: Vec<&PolledTable> = options.polled_tables().iter().filter(is_old).collect();
             if checkpoint.publication.as_deref() == Some(POLLED) {
                 return Ok(self.uncovered_with_rows(&tables, POLLED_TABLES, None).await?.is_none());
             }
@@ -65,11 +66,12 @@ impl PolledDatabase {
     /// Stores this relay's tables in the claimed checkpoint. Stores a gap instead if earlier rounds may have skipped
     /// rows in one of the tables.
     pub(super) async fn cover_tables(&self, checkpoint: &mut Checkpoint) -> Result<(), Fault> {
+        let options = self.options();
         self.state().replaced.clear();
         if checkpoint.visible.is_none() || checkpoint.publication.as_deref() != Some(POLLED) {
             return Ok(());
         }
-        let (tables, mine) = (table_array(self.options.polled_tables()), self.is_mine());
+        let (tables, mine) = (table_array(options.polled_tables()), self.is_mine());
         // Read the OIDs of the configured (`wanted`) and the covered (`stored`) tables, the checkpoint's snapshot, and
         // the snapshot of the `last` recorded round.
         //
@@ -101,10 +103,10 @@ impl PolledDatabase {
             return Ok(());
         }
         let array = |oids: &[&str]| quote_literal(&format!("{{{}}}", oids.join(",")));
-        let polled = Vec::from_iter(self.options.polled_tables());
+        let polled = Vec::from_iter(options.polled_tables());
         let gap = match self.uncovered_with_rows(&polled, &array(&covered), Some(change.last)).await? {
             Some(name) => {
-                let code = if self.options.changes.is_pending(name) { PUBLICATION_CHANGED } else { POLL_START };
+                let code = if options.changes.is_pending(name) { PUBLICATION_CHANGED } else { POLL_START };
                 Some(format!("table {name} has rows, and the last relay did not poll it [{code}]"))
             }
             None if self.has_rounds_of_dropped_tables(&change).await? => Some(format!(
@@ -122,7 +124,8 @@ impl PolledDatabase {
 
     /// Records each dropped table into which a transaction has inserted that the checkpoint has not passed.
     async fn record_lost_tables(&self, change: &TableChange<'_>) -> Result<(), Fault> {
-        let SourceOptions { slot, patterns, changes, .. } = &self.options;
+        let options = self.options();
+        let SourceOptions { slot, patterns, changes, .. } = &*options;
         let wanted: HashSet<&str> = change.wanted.iter().copied().collect();
         let others: Vec<&str> = change.stored.iter().copied().filter(|oid| !wanted.contains(oid)).collect();
         // A relay with a single table keeps no records.
@@ -142,9 +145,10 @@ impl PolledDatabase {
     /// Returns whether an unconfirmed round has rows of a dropped table. Without them, the other events of that round
     /// would get other positions, so only a catch-up can tell which of them are stored.
     async fn has_rounds_of_dropped_tables(&self, change: &TableChange<'_>) -> Result<bool, Fault> {
-        let mut oids: Vec<String> = self.options.changes.dropped.iter().map(|(_, oid)| oid.to_string()).collect();
+        let options = self.options();
+        let mut oids: Vec<String> = options.changes.dropped.iter().map(|(_, oid)| oid.to_string()).collect();
         // A table that has matched a pattern is simply absent.
-        if !self.options.patterns.is_empty() {
+        if !options.patterns.is_empty() {
             let is_polled = |oid: &str| {
                 change.wanted.contains(&oid)
                     || change.stored.iter().skip_while(|one| **one != "0").any(|one| *one == oid)
@@ -172,6 +176,7 @@ impl PolledDatabase {
         covered: &str,
         last: Option<&str>,
     ) -> Result<Option<&'a TableName>, Fault> {
+        let options = self.options();
         let sql = format!(
             "SELECT listed.place - 1 AS index FROM waljet.checkpoint, {} listed \
              WHERE slot = {} AND (listed.oid = ANY ({covered}::oid[])) IS NOT TRUE ORDER BY 1",
@@ -180,7 +185,7 @@ impl PolledDatabase {
         );
         for row in self.table_rows("compare the polled tables", &sql).await? {
             let table = tables[parsed::<usize>(&row, "index")?];
-            let (name, changes) = (&table.name, &self.options.changes);
+            let (name, changes) = (&table.name, &options.changes);
             let last = last.filter(|_| changes.is_pending(name) && !changes.is_decided(name));
             let condition = last.map_or_else(|| "true".to_owned(), |last| table.is_before(last));
             let sql = format!("SELECT FROM {} WHERE {condition} LIMIT 1", name.quoted());

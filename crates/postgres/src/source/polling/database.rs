@@ -23,6 +23,8 @@ use crate::connect::wal_functions::WalFunctions;
 use crate::options::{PolledTable, SourceOptions, TableName};
 use crate::setup::findings::fault_of;
 use crate::setup::polling::{conditions, on_standby};
+use crate::source::finder::TableFinder;
+use crate::source::polling::following::Followed;
 use crate::source::replication::state::{PublicationState, SourceState};
 use crate::sql::quote_literal;
 
@@ -48,7 +50,8 @@ const PLANNER_SETTINGS: &[(&str, &str)] =
 /// The lease and the tables of one relay.
 #[derive(Debug)]
 pub struct PolledDatabase {
-    pub(super) options: SourceOptions,
+    /// `None` if any change of the tables is left to a catch-up.
+    pub(super) finder: Option<Arc<dyn TableFinder>>,
     /// The name of the checkpoint, as SQL.
     pub(super) name: String,
     /// A random token that identifies this relay as the owner of the lease, as SQL.
@@ -65,6 +68,13 @@ pub struct PolledDatabase {
 /// What the relay knows about the polled tables. It changes while the relay runs.
 #[derive(Debug)]
 pub(super) struct PollingState {
+    /// The options for the tables that rounds read.
+    pub(super) options: Arc<SourceOptions>,
+    pub(super) followed: Option<Followed>,
+    /// Whether the reader has ended only because the tables have changed, so that the server and the lease are the same.
+    pub(super) is_continued: bool,
+    /// The tables that were added since the conditions were checked.
+    pub(super) unchecked: Vec<PolledTable>,
     /// The tables that are polled, with their present columns.
     pub(super) tables: Vec<Arc<OpenTable>>,
     /// Old tables that a migration has replaced. They are polled too, until their last rows are confirmed.
@@ -135,11 +145,15 @@ impl PolledDatabase {
         Self {
             name: quote_literal(&options.slot),
             token: quote_literal(&token),
-            options,
+            finder: None,
             checked: SharedControlConnection::default(),
             lease_connection: LazyConnection::default(),
             table_connection: LazyConnection::default(),
             state: Mutex::new(PollingState {
+                options: Arc::new(options),
+                followed: None,
+                is_continued: false,
+                unchecked: Vec::new(),
                 tables: Vec::new(),
                 replaced: Vec::new(),
                 compared_trees: Vec::new(),
@@ -151,6 +165,16 @@ impl PolledDatabase {
             }),
             source_state: watch::Sender::default(),
         }
+    }
+
+    /// Lets tables come and go while the relay polls.
+    #[must_use]
+    pub fn following(self, finder: Option<Arc<dyn TableFinder>>) -> Self {
+        Self { finder, ..self }
+    }
+
+    pub(super) fn options(&self) -> Arc<SourceOptions> {
+        Arc::clone(&self.state().options)
     }
 
     /// Returns the state of the source, for operators.
@@ -165,7 +189,7 @@ impl PolledDatabase {
 
     /// Opens a connection with the planner settings for polling. Fails on a standby.
     async fn connect(&self) -> Result<ControlConnection, Fault> {
-        let control = self.checked.connect(&self.options.connect).await?;
+        let control = self.checked.connect(&self.options().connect).await?;
         if control.standby {
             return Err(on_standby());
         }
@@ -229,26 +253,31 @@ impl PolledDatabase {
     /// A relay does not start if the first check fails. After a later failure it keeps polling and only reports that it
     /// is not ready: stopping would not fix the table, and its unread rows could be deleted or lost in the meantime.
     pub(super) async fn check_conditions(&self) -> Result<(), Fault> {
-        let checked_at = self.state().checked_at;
-        let intervals = self.options.polled_tables().len().div_ceil(TABLES_PER_INTERVAL);
+        let (options, checked_at) = (self.options(), self.state().checked_at);
+        let intervals = options.polled_tables().len().div_ceil(TABLES_PER_INTERVAL);
         let interval = CONDITION_CHECK_INTERVAL.saturating_mul(intervals.try_into().unwrap_or(u32::MAX));
-        if checked_at.is_some_and(|at| at.elapsed() < interval) {
+        let is_due = checked_at.is_none_or(|at| at.elapsed() >= interval);
+        let added = std::mem::take(&mut self.state().unchecked);
+        if !is_due && added.is_empty() {
             return Ok(());
         }
-        let mut tables = self.options.polled_tables().to_vec();
-        // Each new tenant restarts the relay, and the checks before its first start have seen the other tenants.
+        let mut tables = if is_due { options.polled_tables().to_vec() } else { added };
+        // The checks before the start have just seen the tenants.
         if checked_at.is_none() {
-            let SourceOptions { patterns, changes, .. } = &self.options;
+            let SourceOptions { patterns, changes, .. } = &*options;
             tables.retain(|table| !patterns.matched.contains_key(&table.name) || changes.is_pending(&table.name));
         }
         let request = self.request().await?;
-        let checks = conditions::check_all(&request.control, &tables, &self.options.patterns, None).await;
+        let checks = conditions::check_all(&request.control, &tables, &options.patterns, None).await;
         let (of_tenants, others): (Vec<_>, Vec<_>) =
             self.finish(request, checks)?.into_iter().partition(|check| check.name == conditions::TENANT_DELETING);
         let fault = match others.into_iter().find_map(fault_of) {
             Some(fault) if checked_at.is_none() => return Err(fault),
             fault => fault.or_else(|| of_tenants.into_iter().find_map(fault_of)),
         };
+        if !is_due && fault.is_none() {
+            return Ok(());
+        }
         let is_logged = checked_at.is_some() || fault.is_some();
         // A polling relay has no publication, but reports the result in the same field of its status.
         let new_state = PublicationState::of(fault);

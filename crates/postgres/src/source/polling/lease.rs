@@ -123,7 +123,7 @@ impl PolledDatabase {
     fn owned_by_other_fault(&self) -> Fault {
         Fault::new(
             SLOT_ACTIVE,
-            format!("another relay owns checkpoint {:?}, and only one relay may poll the outbox", self.options.slot),
+            format!("another relay owns checkpoint {:?}, and only one relay may poll the outbox", self.options().slot),
         )
         .hint(format!(
             "this relay stands by, and takes over at most {} s after the other one has ended",
@@ -134,7 +134,7 @@ impl PolledDatabase {
 
     /// Runs statements on the relay's own tables over the lease connection, and explains missing tables or privileges.
     pub(super) async fn own_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        self.lease_rows(context, sql).await.map_err(|fault| explain_own_tables(fault, self.options.connect.user()))
+        self.lease_rows(context, sql).await.map_err(|fault| explain_own_tables(fault, self.options().connect.user()))
     }
 }
 
@@ -175,14 +175,14 @@ impl LeaseStore for PolledDatabase {
             mark_restored = store_gap_if_restored_sql(name, position),
             owned = is_owned(),
             holder = session_name("c.owner_pid"),
-            catch_up = catch_up_key(&self.options.slot),
+            catch_up = catch_up_key(&self.options().slot),
             lock = self.lock_rounds(),
         );
         let rows = self.own_rows("take the lease", &sql).await?;
         // Statements 2 and 3 return a row only if this relay has got the lease. Otherwise the first row is from
         // statement 4, and names the holder.
         let (row, rounds) = match rows.as_slice() {
-            [] => return Err(never_started(&self.options.slot)),
+            [] => return Err(never_started(&self.options().slot)),
             [updated, _locked, row, rounds @ ..] if if_present(updated, "slot").is_some() => (row, rounds),
             [row, ..] => {
                 let mut fault = self.owned_by_other_fault();
@@ -193,6 +193,7 @@ impl LeaseStore for PolledDatabase {
         // Behind a pooler, the renewal may already run in another backend process. It then clears `owner_pid`, so that
         // the lease outlives the first process.
         self.renew().await?;
+        Box::pin(self.follow_tables()).await?;
         let mut checkpoint = checkpoint(row)?;
         Box::pin(self.cover_tables(&mut checkpoint)).await?;
         Ok(LeaseClaim {
@@ -238,12 +239,13 @@ impl LeaseStore for PolledDatabase {
     async fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> Result<(), Fault> {
         let (name, mine) = (&self.name, self.is_mine());
         let stream = stream.map(|stream| format!(", {}", set_stream(Some(stream)))).unwrap_or_default();
+        let coverage = self.set_coverage(end);
         // Moves the checkpoint to the round that ends at `end`, and deletes the rounds up to it. The lower bound on
         // `lsn` avoids scanning rounds that were deleted earlier, which VACUUM cannot remove while an old transaction
         // is open.
         let sql = format!(
             "WITH reached AS (SELECT snapshot FROM waljet.round WHERE slot = {name} AND lsn = '{end}'), \
-             moved AS (UPDATE waljet.checkpoint SET confirmed_lsn = '{end}', snapshot_after = '{end}', \
+             moved AS (UPDATE waljet.checkpoint SET confirmed_lsn = '{end}'{coverage}, \
                updated_at = now(), snapshot = coalesce((TABLE reached), snapshot){stream} \
                WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL \
                AND (confirmed_lsn = '{end}' OR confirmed_lsn < '{end}' AND EXISTS (TABLE reached)) RETURNING slot) \
@@ -268,7 +270,7 @@ impl LeaseStore for PolledDatabase {
         // A checkpoint without a gap covers all configured tables: either a catch-up has read them, or the operator has
         // accepted the loss of their rows. With a gap, the stored list of tables stays as it is.
         let tables =
-            if checkpoint.gap.is_none() { table_array(self.options.polled_tables()) } else { "tables".to_owned() };
+            if checkpoint.gap.is_none() { table_array(self.options().polled_tables()) } else { "tables".to_owned() };
         if checkpoint.gap.is_none() {
             self.state().replaced.iter().for_each(|old| warn_of_unpolled_table(&old.table.name.to_string()));
         }

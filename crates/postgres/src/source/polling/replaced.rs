@@ -76,6 +76,7 @@ pub(super) fn warn_of_unpolled_table(table: &str) {
 impl PolledDatabase {
     /// Finds out what has become of the tables that are not configured any more.
     pub(super) async fn succession<'a>(&self, change: &TableChange<'a>) -> Result<Succession<'a>, Fault> {
+        let options = self.options();
         let TableChange { stored, wanted, confirmed, last } = change;
         // Whether the list already has the form with a separator, so that an earlier call has found the replacement.
         let is_recorded = stored.starts_with(wanted) && stored.get(wanted.len()) == Some(&NO_TABLE);
@@ -88,10 +89,10 @@ impl PolledDatabase {
                 continue;
             }
             // The successor is the configured table at the same place in the list, unless that was already polled.
-            let successor = self.options.polled_tables().get(index).zip(wanted.get(index));
+            let successor = options.polled_tables().get(index).zip(wanted.get(index));
             let successor = successor.filter(|(_, new)| is_recorded || !stored.contains(new));
             // Among the tables of a pattern, the place says nothing.
-            let successor = successor.filter(|(new, _)| !self.options.patterns.matched.contains_key(&new.name));
+            let successor = successor.filter(|(new, _)| !options.patterns.matched.contains_key(&new.name));
             let OldTable { name, is_readable, is_changed, has_noted_rows } =
                 self.inspect_table(oid, successor.map(|(table, _)| table), confirmed).await?;
             // Keep polling the old table only if it still exists, has a successor, can be read like that successor, and
@@ -99,7 +100,7 @@ impl PolledDatabase {
             let was_replaced = is_readable && (is_recorded || is_changed);
             let (Some(name), Some((new, &new_oid))) = (&name, successor.filter(|_| was_replaced)) else {
                 // The tables of a pattern come and go. One that was dropped with unread rows is recorded as lost.
-                if self.options.patterns.is_empty() || has_noted_rows {
+                if options.patterns.is_empty() || has_noted_rows {
                     warn_of_unpolled_table(
                         &name.map_or_else(|| format!("OID {oid}, which was dropped"), |name| name.to_string()),
                     );

@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use tokio::time::timeout;
 use tokio_postgres::SimpleQueryRow;
-use waljet_event::History;
+use waljet_event::{History, Lsn};
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
 use waljet_pipeline::poll::{LeaseStore, POLLED, Range, Round, RoundRecording, RowPage, Section, Tables, Wanted};
+use waljet_pipeline::tables::{TableSet, tables_changed};
 
 use super::counts::{self, COUNTS, UP_TO};
 use super::database::{OpenTable, PolledDatabase};
@@ -31,10 +32,11 @@ impl PolledDatabase {
 
     /// Reads the columns and partitions of all tables. The rows of a replaced table come before those of its successor.
     pub(super) async fn read_layouts(&self) -> Result<(), Fault> {
+        let options = self.options();
         let replaced = self.state().replaced.clone();
         // Each table, with the configured outbox name under which its rows are published.
         let mut all: Vec<_> = replaced.iter().map(|old| (&old.table, &old.outbox)).collect();
-        all.extend(self.options.polled_tables().iter().map(|table| (table, &table.name)));
+        all.extend(options.polled_tables().iter().map(|table| (table, &table.name)));
         let (polled, outboxes): (Vec<_>, Vec<_>) = all.into_iter().unzip();
         let request = self.request().await?;
         let before = self.state().tables.clone();
@@ -116,10 +118,12 @@ impl PolledDatabase {
 
 impl Tables for PolledDatabase {
     async fn open(&self) -> Result<(), Fault> {
-        // The old connection may lead to a server that was replaced.
-        self.table_connection.close().await;
-        self.state().compared_trees.clear();
-        self.state().has_recorded = false;
+        if !self.state().is_continued {
+            // The old connection may lead to a server that was replaced.
+            self.table_connection.close().await;
+            self.state().compared_trees.clear();
+            self.state().has_recorded = false;
+        }
         self.read_layouts().await?;
         self.check_conditions().await
     }
@@ -132,6 +136,8 @@ impl Tables for PolledDatabase {
     }
 
     async fn record(&self, history: History, after: &Round, when: RoundRecording) -> Result<Option<Round>, Fault> {
+        self.state().is_continued = false;
+        let before = self.state().tables.clone();
         self.check_conditions().await?;
         Box::pin(self.stop_polling_replaced_tables()).await?;
         loop {
@@ -155,6 +161,11 @@ impl Tables for PolledDatabase {
             if trees_before == self.trees() {
                 break;
             }
+        }
+        // A migration has replaced a table.
+        let oids = |tables: &[Arc<OpenTable>]| Vec::from_iter(tables.iter().map(|open| open.layout.table));
+        if oids(&before) != oids(&self.state().tables) {
+            return Err(tables_changed());
         }
         // The checks on the next connection determine which of these causes applies.
         let what = format!(
@@ -192,5 +203,21 @@ impl Tables for PolledDatabase {
             }
         }
         Ok(RowPage::default())
+    }
+
+    fn followed(&self) -> Option<(Arc<TableSet>, Vec<Oid>)> {
+        self.followed_tables()
+    }
+
+    async fn have_changed(&self, looks_again: bool) -> bool {
+        self.has_other_tables(looks_again).await
+    }
+
+    fn cover_new_tables_at(&self, end: Lsn) {
+        self.note_copied(end);
+    }
+
+    async fn poll_new_tables(&self) -> Result<(), Fault> {
+        Box::pin(self.add_copied_tables()).await
     }
 }

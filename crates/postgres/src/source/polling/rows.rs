@@ -14,6 +14,7 @@ use waljet_fault::{Fault, hint};
 use waljet_pgoutput::{ColumnValue, Oid, Tuple};
 use waljet_pipeline::ColumnLayout;
 use waljet_pipeline::poll::{Range, Section, Wanted};
+use waljet_pipeline::tables::SnapshotRange;
 
 use super::database::OpenTable;
 use super::tree::InheritanceTree;
@@ -242,6 +243,15 @@ impl PolledTable {
     pub fn is_before(&self, last: &str) -> String {
         let xid = quote_ident(&self.xid);
         format!("pg_visible_in_snapshot({xid}, {}) OR NOT ({})", snapshot(last), is_of_this_cluster(&xid))
+    }
+
+    /// Returns the condition for the rows that a copy reads in a range.
+    #[must_use]
+    pub fn is_in(&self, range: SnapshotRange<'_>) -> String {
+        match range.after {
+            Some(after) => ended_between(&quote_ident(&self.xid), &snapshot(after), &snapshot(range.up_to)),
+            None => self.is_before(range.up_to),
+        }
     }
 }
 

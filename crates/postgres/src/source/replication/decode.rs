@@ -8,17 +8,20 @@
 //! messages, and returns them as an ordinary transaction at the commit. If that is not possible, the transaction is
 //! read again without streaming, which is called a *fallback*.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
 use bytes::Bytes;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
-use waljet_pgoutput::{BlockMessage, DecodeError, Insert, OldTuple, PgOutputMessage};
-use waljet_pipeline::error::UNDECODABLE;
+use waljet_pgoutput::{BlockMessage, DecodeError, Insert, Oid, OldTuple, PgOutputMessage, Relation};
+use waljet_pipeline::error::{TABLES_CHANGED, UNDECODABLE};
 use waljet_pipeline::{Frame, SourceChange};
 
 use crate::domains::Domains;
 use crate::source::replication::final_rows::FinalRows;
 use crate::source::replication::in_progress::{Fallback, InProgress, StreamingOutcome};
 use crate::source::replication::relations::Relations;
+use crate::source::replication::state::InvisibleTransaction;
 
 /// Decodes the messages of one session.
 #[derive(Debug, Default)]
@@ -35,6 +38,23 @@ pub(crate) struct ChangeDecoder {
     pub(crate) in_progress: Option<InProgress>,
     /// The transaction that has to be read again without streaming.
     pub(crate) fallback: Option<Fallback>,
+    /// `None` unless the session [follows](super::follower) its tables.
+    pub(crate) descriptions: Option<Box<Descriptions>>,
+    /// The id of the current transaction.
+    xid: u32,
+}
+
+/// The Relation messages of a session whose tables come and go. The server sends each only once.
+#[derive(Debug, Default)]
+pub(crate) struct Descriptions {
+    /// The last message for each relation, with the commit LSN of its transaction and its outbox table.
+    last: BTreeMap<Oid, (Relation, Lsn, Option<String>)>,
+    /// The messages that are decoded again before any other, each with the commit LSN of an earlier transaction.
+    due: VecDeque<(Relation, Option<Lsn>)>,
+    /// The message that cannot be decoded before the tables are compared.
+    unknown: Option<Relation>,
+    /// The relations whose transaction was visible at a comparison, so that they are certainly gone if it missed them.
+    compared: BTreeSet<Oid>,
 }
 
 impl ChangeDecoder {
@@ -47,6 +67,62 @@ impl ChangeDecoder {
     pub(crate) fn in_transaction(&self) -> bool {
         // Begin sets `commit_lsn`, and only Commit moves `returned` past it.
         self.commit_lsn >= self.returned
+    }
+
+    /// Returns the transaction that has described an unknown table. No further message may be decoded then.
+    #[inline]
+    pub(crate) fn waits_for_tables(&self) -> Option<InvisibleTransaction> {
+        self.descriptions.as_ref()?.unknown.as_ref()?;
+        Some(InvisibleTransaction { xid: self.xid, commit_lsn: self.commit_lsn })
+    }
+
+    /// Continues with other tables. `is_answer` says that they were compared after the unknown table's transaction.
+    pub(crate) fn adopt(&mut self, relations: Relations, is_answer: bool) {
+        self.relations = relations;
+        let Some(descriptions) = &mut self.descriptions else { return };
+        let unknown = descriptions.unknown.take_if(|_| is_answer);
+        for (relation, commit_lsn, outbox) in descriptions.last.values() {
+            if self.relations.layout(relation, *commit_lsn).is_ok_and(|layout| layout.outbox != *outbox) {
+                descriptions.due.push_back((relation.clone(), Some(*commit_lsn)));
+            }
+        }
+        descriptions.compared.extend(unknown.as_ref().map(|relation| relation.oid));
+        descriptions.due.extend(unknown.map(|relation| (relation, None)));
+    }
+
+    /// Returns whether [`describe_again`](Self::describe_again) has to come before the next message.
+    #[inline]
+    pub(crate) fn has_due_description(&self) -> bool {
+        self.descriptions.as_ref().is_some_and(|descriptions| !descriptions.due.is_empty())
+    }
+
+    /// Decodes an earlier Relation message with the present tables, like [`decode`](Self::decode).
+    #[cold]
+    pub(crate) fn describe_again(&mut self) -> Option<Result<Frame, Fault>> {
+        let (relation, earlier) = self.descriptions.as_mut()?.due.pop_front()?;
+        let layout = self.describe(relation, earlier).transpose()?;
+        layout.map(|layout| self.final_rows.push(Lsn::ZERO, 0, layout)).transpose()
+    }
+
+    /// Converts a Relation message of the current transaction, or one that an `earlier` call has converted. Returns
+    /// `None` if the tables have to be compared first.
+    fn describe(&mut self, relation: Relation, earlier: Option<Lsn>) -> Result<Option<SourceChange>, Fault> {
+        let commit_lsn = earlier.unwrap_or(self.commit_lsn);
+        let layout = self.relations.layout(&relation, commit_lsn);
+        if let Some(descriptions) = self.descriptions.as_mut().filter(|_| earlier.is_none()) {
+            let is_new = layout.as_ref().is_err_and(|fault| fault.code == TABLES_CHANGED);
+            let is_unsure = self.relations.seems_gone(&relation) && !descriptions.compared.contains(&relation.oid);
+            if is_new || is_unsure || self.relations.may_be_readable(&relation, commit_lsn) {
+                descriptions.unknown = Some(relation);
+                return Ok(None);
+            }
+        }
+        let layout = self.domains.resolve(layout?);
+        self.final_rows.describe(relation.oid, self.relations.row_key(&relation, &layout));
+        if let Some(descriptions) = &mut self.descriptions {
+            descriptions.last.insert(relation.oid, (relation, commit_lsn, layout.outbox.clone()));
+        }
+        Ok(Some(SourceChange::Layout(Box::new(layout))))
     }
 
     /// Processes a message of a streamed, in-progress transaction. Returns `None` for any other message, which the
@@ -98,7 +174,7 @@ impl ChangeDecoder {
         Ok(Some(match message {
             PgOutputMessage::Insert(insert) => SourceChange::Insert { table: insert.relation, row: insert.new },
             PgOutputMessage::Begin(begin) => {
-                self.commit_lsn = begin.final_lsn;
+                (self.commit_lsn, self.xid) = (begin.final_lsn, begin.xid.0);
                 if let Some(fallback) = self.fallback.as_mut().filter(|fallback| fallback.xid == begin.xid) {
                     fallback.lsn = begin.final_lsn;
                 }
@@ -112,9 +188,7 @@ impl ChangeDecoder {
                 if let Some(in_progress) = &mut self.in_progress {
                     in_progress.record_relation(&relation);
                 }
-                let layout = self.domains.resolve(self.relations.layout(&relation, self.commit_lsn)?);
-                self.final_rows.describe(relation.oid, self.relations.row_key(&relation, &layout));
-                SourceChange::Layout(Box::new(layout))
+                return self.describe(relation, None);
             }
             PgOutputMessage::Update(update) => SourceChange::Update { table: update.relation },
             PgOutputMessage::Delete(delete) => {
@@ -148,7 +222,7 @@ fn undecodable(error: DecodeError) -> Fault {
 #[allow(clippy::unwrap_used, reason = "a missing value fails the test")]
 mod tests {
     use waljet_event::Timestamp;
-    use waljet_pgoutput::{Begin, ColumnValue, Oid, ReplicationOrigin, Tuple, Xid};
+    use waljet_pgoutput::{Begin, ColumnValue, ReplicationOrigin, Tuple, Xid};
 
     use super::*;
 

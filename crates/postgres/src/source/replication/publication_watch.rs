@@ -14,15 +14,18 @@
 //! catalog row then has an `xmax`. Such a sample is *uncertain*, and verifies nothing.
 
 use std::collections::VecDeque;
+use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{self, sleep_until};
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::{PUBLICATION_CHANGED, TABLES_CHANGED};
+use waljet_pipeline::tables::tables_changed;
 use waljet_pipeline::{FailureLog, SnapshotAtLsn, Visible, next_aligned_tick};
 
 use crate::connect::control_connection::ControlConnection;
@@ -33,6 +36,7 @@ use crate::setup::held_back;
 use crate::setup::publication::Published;
 use crate::setup::risks::child_tables::ChildTables;
 use crate::source::replication::child_table_tracker::ChildTableTracker;
+use crate::source::replication::follower::{Occasion, TableFollower};
 use crate::source::replication::last_sample::{CatalogSample, LastSample};
 use crate::source::replication::server_position::ServerPosition;
 use crate::source::replication::slot_tracker::{HEARTBEAT, SlotTracker};
@@ -114,6 +118,13 @@ impl PublicationVerifier {
         self.broken && self.is_silent
     }
 
+    /// Continues with the fingerprint of other tables. The caller has checked that the others' entries are unchanged.
+    pub(crate) fn continue_with(&mut self, fingerprint: String) {
+        if let Some(last) = &mut self.last {
+            *last = fingerprint;
+        }
+    }
+
     /// Compares a sample with the previous one, and advances the verified LSN if they match.
     pub(crate) fn compare(&mut self, sample: &CatalogSample) -> SampleComparison {
         if sample.is_uncertain {
@@ -170,6 +181,8 @@ pub(crate) struct PublicationWatcher {
     pub(crate) last_sample: LastSample,
     pub(crate) child_table_tracker: ChildTableTracker,
     pub(crate) slot_tracker: SlotTracker,
+    /// `None` unless tables come and go.
+    pub(super) follower: Option<TableFollower>,
     /// The failures that were logged.
     pub(crate) logged: FailureLog,
 }
@@ -206,14 +219,38 @@ impl PublicationWatcher {
                     }
                 }
             };
-            sleep_until(next).await;
+            let occasion = OptionFuture::from(self.follower.as_mut().map(TableFollower::next_occasion));
+            let occasion = tokio::select! {
+                Some(occasion) = occasion => occasion,
+                () = sleep_until(next) => None,
+            };
+            let Some(occasion) = occasion else { continue };
+            let fault = match self.follow_tables(occasion).await {
+                Ok(true) => continue,
+                // The next connection finds out what is wrong.
+                Ok(false) => tables_changed(),
+                Err(fault) => Fault { action: Action::Retry, ..fault },
+            };
+            // If the channel already contains a fault, that is enough.
+            let _ = self.end.try_send(fault);
+            return pending().await;
         }
+    }
+
+    /// Compares the tables, and returns whether the session continues with them.
+    async fn follow_tables(&mut self, occasion: Occasion) -> Result<bool, Fault> {
+        let (Some(follower), Some(control)) = (&mut self.follower, &self.control) else { return Ok(false) };
+        let Some(fingerprint) = Box::pin(follower.follow(control, occasion)).await? else { return Ok(false) };
+        self.verifier.send_modify(|verifier| verifier.continue_with(fingerprint));
+        self.options = Arc::clone(&follower.options);
+        (self.unchanged_at, self.last_sample) = (None, LastSample::default());
+        Ok(true)
     }
 
     /// Polls the server once, and returns the time of the next poll. It reads the WAL position, looks after the
     /// slot, samples the publication, and reports the verified LSN, or ends the session if the publication changed.
     async fn poll_server(&mut self) -> Result<time::Instant, Fault> {
-        let Some(control) = &self.control else {
+        let Some(control) = &self.control.clone() else {
             return Err(crate::error::lost("watch the server", io::ErrorKind::NotConnected.into()));
         };
         let ServerPosition { wal_end, snapshot, standby, standby_names } =
@@ -260,9 +297,15 @@ impl PublicationWatcher {
             let (sample, fault) = if let Some(sample) = self.last_sample.if_current(control, &self.options).await? {
                 (CatalogSample { wal_end, ..sample }, None)
             } else {
+                let published = Published::read(control, &self.options).await?;
+                // If the tables cannot be compared, the sample shows what is wrong with them.
+                if self.follower.as_ref().is_some_and(|follower| !follower.knows(&published))
+                    && let Ok(true) = self.follow_tables(Occasion::Sampled).await
+                {
+                    return Ok(time::Instant::now());
+                }
                 let child_fault = self.child_table_tracker.fault();
-                let (sample, published) =
-                    CatalogSample::read(control, &self.options, wal_end, &self.state, child_fault).await?;
+                let sample = CatalogSample::of(&published, &self.options, wal_end, &self.state, child_fault);
                 self.last_sample.keep(&sample);
                 (sample, published.fault(&self.options))
             };
@@ -360,22 +403,21 @@ async fn is_decoding(control: &ControlConnection, slot: &str) -> Result<bool, Fa
 }
 
 impl CatalogSample {
-    /// Samples the catalog. `wal_end` must have been read before. A fault about child tables is only reported in
-    /// `state`, because the rows of the outbox itself still arrive.
-    pub(crate) async fn read(
-        control: &ControlConnection,
+    /// Makes a sample of the catalog. `wal_end` must have been read before that. A fault about child tables is only
+    /// reported in `state`, because the rows of the outbox itself still arrive.
+    pub(crate) fn of(
+        published: &Published,
         options: &SourceOptions,
         wal_end: Lsn,
         state: &watch::Sender<SourceState>,
         child_fault: Option<Fault>,
-    ) -> Result<(Self, Published), Fault> {
-        let published = Published::read(control, options).await?;
+    ) -> Self {
         let fault = published.fault(options);
         let is_complete = fault.is_none();
         state.send_modify(|state| state.publication = PublicationState::of(fault.or(child_fault)));
         let (fingerprint, is_uncertain) = (published.fingerprint(), published.is_uncertain());
         let is_silent = published.exists() && !published.lacks_only_tables(options);
-        Ok((Self { wal_end, fingerprint, is_uncertain, is_silent, is_complete }, published))
+        Self { wal_end, fingerprint, is_uncertain, is_silent, is_complete }
     }
 }
 

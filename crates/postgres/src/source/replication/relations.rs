@@ -6,12 +6,12 @@
 //! belongs to it, whatever its name was. A relation that had the name of an outbox table belongs to it as well: a
 //! migration may have replaced the table by a new one.
 //!
-//! A relation whose name matches a pattern is never passed over unseen. If the relay does not know it, the source stops,
+//! A relation whose name matches a pattern is never passed over unseen. If the relay does not know it, the source waits,
 //! so that the relay can decide on the table. If the table no longer exists, its rows are events.
 
 mod columns;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use waljet_event::Lsn;
 use waljet_fault::Fault;
@@ -157,8 +157,9 @@ impl Relations {
     /// Gives each mapped column that was renamed since `before` its old name back, because the configuration of the
     /// running relay still uses that name.
     pub(crate) fn with_mapped_names_of(mut self, before: &Self, options: &SourceOptions) -> Self {
-        let tables = self.tables.iter_mut().zip(&before.tables).zip(&options.tables);
-        for ((now, before), table) in tables.filter(|((now, before), _)| now.oid == before.oid) {
+        let before: HashMap<Option<Oid>, &OutboxRelation> = before.tables.iter().map(|one| (one.oid, one)).collect();
+        for (now, table) in self.tables.iter_mut().zip(&options.tables) {
+            let Some(before) = before.get(&now.oid) else { continue };
             let is_mapped = |name: &String| table.mapped().any(|mapped| mapped == name);
             for (index, old) in before.attributes.iter().enumerate() {
                 // The old name was mapped and is gone, and the same column now has a name that is not mapped.
@@ -181,7 +182,7 @@ impl Relations {
         control: &ControlConnection,
     ) -> Result<Option<Fault>, Fault> {
         for (now, before) in self.tables.iter().zip(&before.tables) {
-            let (None, Some(oid)) = (now.oid, before.oid) else { continue };
+            let (None, Some(oid), true) = (now.oid, before.oid, now.name == before.name) else { continue };
             let sql = format!(
                 "SELECT n.nspname || '.' || c.relname AS name FROM pg_class c \
                  JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = {oid}"
@@ -257,6 +258,21 @@ impl Relations {
             layout.unclear = columns::unclear(&layout, &table.attributes);
         }
         Ok(layout)
+    }
+
+    /// Returns whether a relation counts as a table that has matched a pattern and is gone. It may instead have been
+    /// invisible when the catalog was read.
+    pub(crate) fn seems_gone(&self, relation: &Relation) -> bool {
+        let has_relation =
+            |table: &OutboxRelation| table.oid == Some(relation.oid) || table.partitions.contains(&relation.oid);
+        !self.tables.iter().any(has_relation) && matches!(self.is_former_match(relation, false), Ok(true))
+    }
+
+    /// Returns whether the relay leaves a table out, and a transaction has written to it since that was decided.
+    pub(crate) fn may_be_readable(&self, relation: &Relation, commit_lsn: Lsn) -> bool {
+        let text = String::from_utf8_lossy;
+        commit_lsn >= self.at
+            && self.unread.0.contains(&TableName::new(text(relation.schema_name()), text(&relation.name)))
     }
 
     /// Returns whether a relation that the relay does not know has matched a pattern, and is gone or has left it.

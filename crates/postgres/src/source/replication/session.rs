@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::tables::TableSet;
 use waljet_pipeline::{Frame, SnapshotAtLsn, SourceChange};
 
 use crate::connect::control_connection::ControlConnection;
@@ -26,6 +27,7 @@ use crate::error::CONNECTION_LOST;
 use crate::options::{DEFAULT_SILENCE_TIMEOUT, SourceOptions};
 use crate::source::replication::batch::{Budget, FrameBatch, Received};
 use crate::source::replication::decode::ChangeDecoder;
+use crate::source::replication::follower::{Following, Question};
 use crate::source::replication::in_progress::{Fallback, InProgress, StreamingOutcome, Unverified};
 use crate::source::replication::publication_watch::VerificationStatus;
 use crate::source::replication::reader::{CloseRequest, ReaderChannels, ReaderOptions, SocketReader};
@@ -86,6 +88,12 @@ pub(crate) struct ReplicationSession {
     reports: Option<WatcherReports>,
     /// `None` in a replay.
     walsender: Option<Walsender>,
+    /// `None` unless tables come and go.
+    following: Option<Following>,
+    /// The number of the follower's last question, and whether it is open.
+    asked: (u64, bool),
+    /// The tables to name before any other frame.
+    tables: Option<Arc<TableSet>>,
     /// Ends all tasks when dropped.
     tasks: JoinSet<()>,
 }
@@ -164,6 +172,9 @@ impl ReplicationSession {
             verification,
             reports: None,
             walsender: None,
+            following: None,
+            asked: (0, false),
+            tables: None,
             tasks: JoinSet::new(),
         }
     }
@@ -195,6 +206,38 @@ impl ReplicationSession {
         Self { reports: Some(reports), ..self.with_task(watcher) }
     }
 
+    /// Names the tables in the first frame, and adopts those that a follower finds later.
+    pub(super) fn follow(&mut self, tables: Arc<TableSet>, following: Following) {
+        (self.tables, self.following) = (Some(tables), Some(following));
+        self.changes.descriptions = Some(Box::default());
+    }
+
+    /// Adopts the follower's tables if they are new. Waits for them if the decoder has met an unknown table.
+    async fn adopt_tables(&mut self) -> Result<(), Fault> {
+        let (Some(Following { questions, adoptions }), Some(reports)) = (&mut self.following, &mut self.reports) else {
+            return Ok(());
+        };
+        if let Some(transaction) = self.changes.waits_for_tables() {
+            if !self.asked.1 {
+                self.asked = (self.asked.0 + 1, true);
+                questions.send_replace(Some(Question { number: self.asked.0, transaction }));
+            }
+            tokio::select! {
+                biased;
+                Some(fault) = reports.end.recv() => return Err(fault),
+                changed = adoptions.changed() => changed.map_err(|_| unconnected())?,
+            }
+        } else if !adoptions.has_changed().unwrap_or(false) {
+            return Ok(());
+        }
+        if let Some(adoption) = adoptions.borrow_and_update().clone() {
+            self.asked.1 &= adoption.answers < self.asked.0;
+            self.changes.adopt(adoption.relations.clone(), !self.asked.1);
+            self.tables = Some(Arc::clone(&adoption.tables));
+        }
+        Ok(())
+    }
+
     /// Holds events back until their transaction is visible, unless `barrier` is `None`.
     pub(crate) fn with_visibility_barrier(self, barrier: Option<VisibilityBarrier>) -> Self {
         Self { barrier, ..self }
@@ -212,6 +255,10 @@ impl ReplicationSession {
             }
             if let Some(frame) = self.release_held_event().await? {
                 return Ok(frame);
+            }
+            self.adopt_tables().await?;
+            if self.tables.is_some() {
+                continue;
             }
             // A streamed transaction is released if its savepoints were committed, and otherwise read again.
             if let Some((check, transaction)) = &mut self.unverified {
@@ -238,11 +285,14 @@ impl ReplicationSession {
             // Wait for the next batch. After a fallback, also watch the slot, to turn streaming on again. That is only
             // possible between transactions.
             let resumable_fallback = self.changes.fallback.filter(|_| !self.changes.in_transaction());
+            let mut adoptions = self.following.as_ref().map(|following| following.adoptions.clone());
+            let adopted = OptionFuture::from(adoptions.as_mut().map(watch::Receiver::changed));
             let batch = match &mut self.reports {
                 Some(WatcherReports { end, state, .. }) => tokio::select! {
                     biased;
                     // Later frames must not be processed any more.
                     Some(fault) = end.recv() => return Err(fault),
+                    Some(Ok(())) = adopted => continue,
                     Ok(()) = state.changed(), if resumable_fallback.is_some() => {
                         if resumable_fallback.is_some_and(|fallback| can_resume_streaming(fallback, &state.borrow())) {
                             tracing::info!("large transactions are streamed again");
@@ -300,6 +350,9 @@ impl ReplicationSession {
         loop {
             let frame = match self.changes.final_rows.pop() {
                 Some(released) => Some(Ok(released)),
+                None if self.tables.is_some() => self.tables.take().map(Frame::Tables).map(Ok),
+                None if self.changes.has_due_description() => self.changes.describe_again(),
+                None if self.changes.waits_for_tables().is_some() => return None,
                 None => {
                     let received = self.current.next()?;
                     self.process(received)

@@ -142,7 +142,7 @@ pub(super) struct ProbeResult {
 impl VisibilityProbe {
     /// Polls until the transaction is visible, or until its commit may be waiting for the relay, which would be a
     /// deadlock. Each query reads the setting again, because it can change during the wait.
-    async fn wait_until_visible(
+    pub(super) async fn wait_until_visible(
         self: Arc<Self>,
         transaction: InvisibleTransaction,
     ) -> Result<VisibilitySnapshot, Fault> {

@@ -25,7 +25,7 @@ const TABLES_PER_CURSOR: usize = 100;
 
 /// The rows to read.
 #[derive(Clone, Copy)]
-pub(super) enum Selection<'a> {
+pub(crate) enum Selection<'a> {
     CatchUp(&'a [TableRows]),
     Replay(&'a ReplayRows),
 }
@@ -45,7 +45,7 @@ pub(super) struct TableQuery {
 }
 
 /// Rows that wait in the cursors of a session.
-pub(super) struct KeptRows {
+pub(crate) struct KeptRows {
     layouts: Vec<TableLayout>,
     /// The cursors that are not read to their end. The last column of a row is the index of its table.
     cursors: VecDeque<Cursor>,
@@ -147,7 +147,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Like [`try_keep`](Self::try_keep), for a transaction that takes a snapshot of its own.
-    pub(super) async fn keep(self, control: &ControlConnection, first: &str) -> Result<KeptRows, Fault> {
+    pub(crate) async fn keep(self, control: &ControlConnection, first: &str) -> Result<KeptRows, Fault> {
         loop {
             if let Some(rows) = self.try_keep(control, first).await? {
                 return Ok(rows);
@@ -195,7 +195,7 @@ fn cursor_queries(all: &[TableQuery]) -> Vec<String> {
 
 impl KeptRows {
     /// Returns the next row, or first the layout of its table. Returns `None` after the last row. Cancel safe.
-    pub(super) async fn next(&mut self, control: &ControlConnection) -> Result<Option<SourceChange>, Fault> {
+    pub(crate) async fn next(&mut self, control: &ControlConnection) -> Result<Option<SourceChange>, Fault> {
         let row = loop {
             if let Some(row) = self.waiting.take() {
                 break row;
@@ -217,6 +217,11 @@ impl KeptRows {
         let read = |index| row.get(index).map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes()));
         let row: Tuple = (0..width).map(read).collect();
         Ok(Some(SourceChange::Insert { table: layout.table, row }))
+    }
+
+    /// Returns the tables that the names have led to.
+    pub(crate) fn tables(&self) -> impl Iterator<Item = Oid> {
+        self.layouts.iter().map(|layout| layout.table)
     }
 
     /// Returns a column of the first row that the transaction has returned.

@@ -6,7 +6,7 @@ use crate::source::replication::state::InvisibleTransaction;
 
 /// A parsed `pg_snapshot`. In the default value, no transaction is visible.
 #[derive(Debug, Default)]
-pub(super) struct VisibilitySnapshot {
+pub(crate) struct VisibilitySnapshot {
     /// No transaction with this id or a later one had finished. These ids are not listed in `in_progress`.
     xmax: u64,
     /// The transactions before `xmax` that were in progress, in ascending order.
