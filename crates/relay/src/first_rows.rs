@@ -1,10 +1,13 @@
 //! Gives a running relay the [first rows](waljet_pipeline::tables) of its new tables. They are the rows that a catch-up
 //! would publish, in the same order.
 
+mod published;
+
 use std::collections::HashSet;
 
 use waljet_event::Lsn;
 use waljet_fault::Fault;
+use waljet_pipeline::IdSet;
 use waljet_pipeline::journal::Call;
 use waljet_pipeline::restore::catch_up::Compare;
 use waljet_pipeline::tables::{FirstRows, Oid, SnapshotRange, TableCopy};
@@ -27,7 +30,8 @@ impl LiveTables {
         }
         let others = all.tables().filter(|(_, name)| !names.contains(name));
         let unread = others.map(|(_, name)| (name.clone(), Unread::Undecided)).collect();
-        let mut only = coverage::narrowed(&all, TableChanges { unread, ..TableChanges::default() });
+        let pending = all.source.changes.pending.clone();
+        let mut only = coverage::narrowed(&all, TableChanges { unread, pending, ..TableChanges::default() });
         only.source.connect = self.connect.clone();
         Ok(only)
     }
@@ -53,12 +57,16 @@ impl FirstRows for LiveTables {
                 Some((range, polled)) => narrow(&mut filters, polled.iter().map(|table| Some(table.is_in(range)))),
                 None => narrow(&mut filters, first_rows::row_filters(&config.source).await?),
             }
+            // This may take long, so it is left out of the last part of a polled copy, for which rounds wait.
+            let is_first = range.is_none_or(|range| range.after.is_none());
+            let published = if is_first { published::find(&config, &filters).await? } else { IdSet::default() };
             let mut rows = Vec::new();
             for ((table, name), filter) in config.tables().zip(filters) {
                 let (sequence, created_at) = (table.columns.sequence.clone(), table.columns.created_at.clone());
                 rows.push(TableRows { table: name.clone(), sequence, created_at, stored: None, filter });
             }
-            Box::pin(first_rows::read(&self.connect, &rows, tables)).await
+            let copy = Box::pin(first_rows::read(&self.connect, &rows, tables)).await?;
+            Ok(TableCopy { rows: published::leave_out(&config, published, copy.rows), ..copy })
         })
     }
 

@@ -327,7 +327,7 @@ async fn polling_many_tables_finds_the_rows_that_no_trigger_has_noted() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_catch_up_for_a_new_polled_table_reads_no_other() -> Result<()> {
+async fn a_polled_table_that_was_added_without_a_relay_needs_no_catch_up() -> Result<()> {
     let mut rig = without_tenants("poll").await?;
     admit(&rig, "t_a").await?;
     start(&mut rig).await?;
@@ -340,12 +340,8 @@ async fn the_catch_up_for_a_new_polled_table_reads_no_other() -> Result<()> {
     succeeds(&rig, &["init"]).await?;
     rig.start_relay()?;
     has(&rig, &[("t_a", &[1]), ("t_b", &[1, 2, 3])]).await?;
-    // Rounds have read the rows that the checkpoint had not passed.
     let log = rig.log();
-    ensure!(
-        log.lines().any(|line| line.contains("catching up from the table") && line.contains("\"rows\":2")),
-        "{log}"
-    );
+    ensure!(!log.contains("catching up"), "{log}");
     Ok(())
 }
 

@@ -347,6 +347,29 @@ async fn a_table_that_returns_to_the_configuration_repeats_no_event() -> Result<
     has(&rig, &[("a", &[1, 2]), ("b", &[1])]).await
 }
 
+/// Without a record of the table, only the ids show which of its rows are published.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backfill_of_an_added_table_skips_the_events_that_are_published() -> Result<()> {
+    for (source, has_journal) in [("wal", true), ("wal", false), ("poll", true)] {
+        let mut rig = with_tenants(source, &["a"]).await?;
+        write(&rig, "a", &[1, 2]).await?;
+        has(&rig, &[("a", &[1, 2])]).await?;
+        rig.relay()?.terminate(LIMIT)?;
+        let rename = "ALTER SCHEMA a RENAME TO b; CREATE TABLE b.moved (LIKE b.outbox INCLUDING ALL);
+            INSERT INTO b.moved OVERRIDING SYSTEM VALUE SELECT * FROM b.outbox; DROP TABLE b.outbox;
+            ALTER TABLE b.moved RENAME TO outbox; ALTER PUBLICATION waljet ADD TABLE b.outbox";
+        sql_on(&rig, if source == "wal" { rename } else { rename.split("; ALTER PUBLICATION").next().unwrap() }).await?;
+        write(&rig, "b", &[3]).await?;
+        rig.set_raw("checkpoint.journal", &has_journal.to_string())?;
+        configure(&mut rig, &["b"])?;
+        succeeds(&rig, &["init", "--backfill"]).await?;
+        rig.start_relay()?;
+        status_says(&rig, 0, "").await?;
+        has(&rig, &[("a", &[1, 2]), ("b", &[3])]).await?;
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn two_tables_with_the_same_numbers_need_a_prefix() -> Result<()> {
     let mut rig = with_tenants("wal", &["a"]).await?;

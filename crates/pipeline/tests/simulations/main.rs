@@ -22,5 +22,6 @@ mod refusal;
 mod same_id;
 mod seeds;
 mod simulation;
+mod tables;
 mod transactions;
 mod views;

@@ -23,8 +23,8 @@ use crate::{RelayOptions, coverage};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether a dropped table is back.
 const DROPPED_CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// How long the checkpoint takes to list the tables of a comparison.
-const SETTLING_TIME: Duration = Duration::from_secs(2);
+/// How long the checkpoint may take to list the tables of a comparison. Their records follow that list.
+const SETTLING_TIME: Duration = Duration::from_millis(1500);
 
 impl RelayService<'_> {
     /// Runs the main loop while tables come and go.
@@ -92,31 +92,27 @@ impl RelayService<'_> {
         }
     }
 
-    /// Compares the tables while one waits, and once more after each change. The source notices a dropped table by
+    /// Compares the tables while one waits, and for a moment after each change. The source notices a dropped table by
     /// itself, so a relay that reads all its tables sends no query for this.
     async fn compare_while_unsettled(&self, tables: &LiveTables) -> Infallible {
-        // The result of the last comparison here, and whether it came after the checkpoint had listed the tables.
-        let (mut last, mut is_settled, mut compared_at) = (tables.compared(), false, Instant::now());
+        // The result of the last comparison here, and its time.
+        let (mut last, mut compared_at) = (tables.compared(), Instant::now());
+        let mut settled_at = compared_at + SETTLING_TIME;
         loop {
             sleep_until(next_aligned_tick(CHECK_INTERVAL)).await;
-            let (views, known) = (self.handle.views(), tables.compared());
+            let (views, known, now) = (self.handle.views(), tables.compared(), Instant::now());
             let Compared { all, changes } = &*known;
+            if !Arc::ptr_eq(&known, &last) || !views.is_at_work() {
+                (last, settled_at) = (Arc::clone(&known), now + SETTLING_TIME);
+            }
             let is_waiting = !changes.pending.is_empty() || coverage::first_waiting(all, changes).is_some();
             let has_dropped = changes.unread.iter().any(|(_, unread)| *unread == Unread::Dropped);
-            if !Arc::ptr_eq(&known, &last) || !views.is_at_work() {
-                (last, is_settled, compared_at) = (Arc::clone(&known), false, Instant::now());
-            }
-            let interval = match (is_waiting, is_settled) {
-                (true, _) => Duration::ZERO,
-                (false, false) => SETTLING_TIME,
-                (false, true) if has_dropped => DROPPED_CHECK_INTERVAL,
-                (false, true) => continue,
-            };
+            let is_due = is_waiting || now < settled_at || has_dropped && now >= compared_at + DROPPED_CHECK_INTERVAL;
             // The relay reports a database that does not respond.
-            if !views.is_at_work() || compared_at.elapsed() < interval || tables.compare().await.is_err() {
+            if !is_due || !views.is_at_work() || tables.compare().await.is_err() {
                 continue;
             }
-            (last, is_settled, compared_at) = (tables.compared(), true, Instant::now());
+            (last, compared_at) = (tables.compared(), now);
             // A table that the role may not set up waits for `waljet init`, and the status says so.
             if all.sets_up_tables
                 && views.is_reading()
