@@ -30,7 +30,7 @@ use waljet_fault::{Action, Fault};
 pub use waljet_pgoutput::Oid;
 
 pub use self::source::CopyingSource;
-pub use self::state::{CopyPermit, NO_TABLES, PublishedTable, TableSet, TableState};
+pub use self::state::{CopyPermit, NO_TABLES, PublishedTable, TableSet, TableState, WITHHELD};
 use crate::SourceChange;
 use crate::delivery::window::{DEFAULT_MAX_BYTES, DEFAULT_MAX_EVENTS, WindowOptions};
 use crate::error::TABLES_CHANGED;

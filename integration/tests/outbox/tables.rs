@@ -358,7 +358,8 @@ async fn a_backfill_of_an_added_table_skips_the_events_that_are_published() -> R
         let rename = "ALTER SCHEMA a RENAME TO b; CREATE TABLE b.moved (LIKE b.outbox INCLUDING ALL);
             INSERT INTO b.moved OVERRIDING SYSTEM VALUE SELECT * FROM b.outbox; DROP TABLE b.outbox;
             ALTER TABLE b.moved RENAME TO outbox; ALTER PUBLICATION waljet ADD TABLE b.outbox";
-        sql_on(&rig, if source == "wal" { rename } else { rename.split("; ALTER PUBLICATION").next().unwrap() }).await?;
+        sql_on(&rig, if source == "wal" { rename } else { rename.split("; ALTER PUBLICATION").next().unwrap() })
+            .await?;
         write(&rig, "b", &[3]).await?;
         rig.set_raw("checkpoint.journal", &has_journal.to_string())?;
         configure(&mut rig, &["b"])?;

@@ -49,8 +49,8 @@ struct Connection {
     new: BTreeMap<Oid, NewTable>,
     /// The tables whose copy has begun.
     copying: Vec<Oid>,
-    /// The end of each finished copy.
-    copied: BTreeMap<Oid, Lsn>,
+    /// The end of each finished copy, and the position before its withheld rows.
+    copied: BTreeMap<Oid, (Lsn, Option<Lsn>)>,
     /// For each finished copy that is not confirmed: its end, and where the slot has to stay until then.
     holds: Vec<(Lsn, Lsn)>,
     withheld: Withheld,
@@ -153,7 +153,10 @@ impl Connection {
         }
         let mut tables = TableSet::clone(self.tables.as_ref()?);
         for table in tables.published.iter_mut().flatten() {
-            table.state = self.copied.get(&table.oid).map_or(table.state, |end| TableState::Streaming { from: *end });
+            table.withheld_from = self.new.get(&table.oid).and_then(|new| new.hold);
+            if let Some(&(from, hold)) = self.copied.get(&table.oid) {
+                (table.state, table.withheld_from) = (TableState::Streaming { from }, hold);
+            }
         }
         Some(Frame::Tables(Arc::new(tables)))
     }
@@ -228,7 +231,10 @@ impl Connection {
                 if self.new.contains_key(&table) =>
             {
                 if let Some(new) = self.new.get_mut(&table).filter(|new| commit_lsn >= new.since) {
-                    new.hold.get_or_insert(self.passed);
+                    if new.hold.is_none() {
+                        new.hold = Some(self.passed);
+                        self.queue.extend(self.announce_tables());
+                    }
                     self.withheld.push(table, row, is_late)?;
                 }
                 left_out
@@ -289,7 +295,7 @@ impl Connection {
             let Some(new) = self.new.remove(&table) else { continue };
             self.holds.extend(new.hold.map(|hold| (end, hold)));
             if !new.is_gone {
-                self.copied.insert(table, end);
+                self.copied.insert(table, (end, new.hold));
                 info!(table = new.table.name, "publishing the events of a new table");
             }
         }

@@ -10,6 +10,9 @@ use crate::OutboxOptions;
 /// The fingerprint of a publication while the checkpoint covers no table.
 pub const NO_TABLES: &str = "none";
 
+/// Precedes the last entry of a fingerprint, if that is the position before the first withheld row.
+pub const WITHHELD: &str = " withheld=";
+
 /// The recorded permission to publish the rows of a table that the checkpoint does not cover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopyPermit {
@@ -67,6 +70,8 @@ pub struct PublishedTable {
     pub entry: String,
     /// Its state.
     pub state: TableState,
+    /// A position before the first of its rows that the relay has withheld.
+    pub withheld_from: Option<Lsn>,
 }
 
 /// The tables that a source reads from here on.
@@ -79,13 +84,19 @@ pub struct TableSet {
 }
 
 impl TableSet {
-    /// Returns the fingerprint for a checkpoint at this position. It has only the tables that are covered there.
+    /// Returns the fingerprint for a checkpoint at this position. It has only the tables that are covered there, and
+    /// says where the [withheld](WITHHELD) rows of the others begin.
     #[must_use]
     pub fn fingerprint_at(&self, confirmed: Lsn) -> Option<String> {
         let is_covered =
             |table: &&PublishedTable| matches!(table.state, TableState::Streaming { from } if from <= confirmed);
-        let entries: Vec<&str> = self.published.as_ref()?.iter().filter(is_covered).map(|one| &*one.entry).collect();
-        Some(if entries.is_empty() { NO_TABLES.to_owned() } else { entries.join(" ") })
+        let (covered, new): (Vec<_>, Vec<_>) = self.published.as_ref()?.iter().partition(is_covered);
+        let entries = Vec::from_iter(covered.iter().map(|table| &*table.entry)).join(" ");
+        let entries = if entries.is_empty() { NO_TABLES.to_owned() } else { entries };
+        Some(match new.iter().filter_map(|table| table.withheld_from).min().filter(|from| *from < confirmed) {
+            Some(from) => format!("{entries}{WITHHELD}{from}"),
+            None => entries,
+        })
     }
 
     /// Returns the first position after this one from which a checkpoint covers a further table.
@@ -126,6 +137,7 @@ mod tests {
             id: String::new(),
             entry: format!("{oid}:a"),
             state,
+            withheld_from: None,
         };
         let states = [TableState::Streaming { from: Lsn(16) }, TableState::Copying { since: Lsn::ZERO }];
         let mut published: Vec<_> = (1..).zip(states).map(|(oid, state)| table(oid, state)).collect();
@@ -135,6 +147,9 @@ mod tests {
         assert_eq!(at(&published, 8).as_deref(), Some(NO_TABLES));
         published.push(table(3, TableState::COVERED));
         assert_eq!(at(&published, 8).as_deref(), Some("3:a"));
+        assert_eq!(at(&published, 16).as_deref(), Some("1:a 3:a"));
+        published[0].withheld_from = Some(Lsn(4));
+        assert_eq!(at(&published, 8).as_deref(), Some("3:a withheld=0/4"));
         assert_eq!(at(&published, 16).as_deref(), Some("1:a 3:a"));
     }
 }

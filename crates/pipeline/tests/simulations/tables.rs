@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use waljet_event::Lsn;
 use waljet_pgoutput::Oid;
 use waljet_pipeline::error::PUBLICATION_CHANGED;
-use waljet_pipeline::tables::CopyingSource;
+use waljet_pipeline::tables::{CopyingSource, WITHHELD};
 use waljet_pipeline::testing::{Broker, BrokerFaults, Fence, MemoryCheckpoints, options, status_tracker};
 use waljet_pipeline::{NoDeadLetters, Pipeline, PipelineOptions, PipelineParts};
 
@@ -153,6 +153,8 @@ impl Installation {
     /// Checks that a catch-up finds each event that is not stored: in the table, or in the slot.
     fn assert_recoverable(&self, seed: u64) {
         let stored = self.broker.stored();
+        let publication = self.checkpoints.stored().and_then(|stored| stored.publication).unwrap_or_default();
+        let withheld_from = publication.split_once(WITHHELD).map(|(_, from)| from.parse::<Lsn>().unwrap());
         let (unique, state) = (HashSet::<&String>::from_iter(&stored), self.server.state());
         assert_eq!(unique.len(), stored.len(), "seed {seed}");
         let confirmed = self.checkpoints.stored().map_or(Lsn::ZERO, |stored| stored.confirmed.lsn);
@@ -161,7 +163,7 @@ impl Installation {
                 let is_found = if row.table == OLD {
                     *commit_lsn >= confirmed
                 } else {
-                    !row.is_deleted || *commit_lsn >= state.slot
+                    !row.is_deleted || *commit_lsn >= state.slot.max(withheld_from.unwrap_or(confirmed))
                 };
                 assert!(is_found, "seed {seed}: {row:?} is lost");
             }

@@ -556,7 +556,13 @@ fn without_tables(fingerprint: &str, tables: &[Oid], may_be_empty: bool) -> Opti
     let (entries, mark) = fingerprint.split_at(fingerprint.trim_end_matches('?').len());
     let is_kept = |entry: &&str| !tables_of(entry).iter().any(|oid| tables.contains(oid));
     let rest = entries.split(' ').filter(is_kept).collect::<Vec<_>>().join(" ");
-    let rest = if rest.is_empty() && may_be_empty { NO_TABLES.to_owned() } else { rest };
+    // Only the position of a checkpoint with withheld rows may be left.
+    let lacks_tables = rest != entries && tables_of(&rest).is_empty();
+    let rest = match (lacks_tables, may_be_empty) {
+        (true, true) => format!("{NO_TABLES} {rest}").trim_end().to_owned(),
+        (true, false) => return None,
+        (false, _) => rest,
+    };
     (!rest.is_empty() && rest != entries).then(|| rest + mark)
 }
 

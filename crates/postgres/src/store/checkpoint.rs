@@ -7,6 +7,8 @@
 //! The store remembers the last row that it has seen. If the table later has an older row, the database was restored to
 //! an earlier state, which is reported as a fault.
 
+mod held_back;
+
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -20,6 +22,7 @@ use waljet_pipeline::{
     Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, database_went_back, store_check,
 };
 
+pub(crate) use self::held_back::OLD_POSITION;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, text};
@@ -71,7 +74,7 @@ impl KnownRow {
         let at = at.unix_micros();
         format!(
             "((extract(epoch FROM old.updated_at) * 1000000)::bigint >= {at} \
-               OR (old.timeline, old.confirmed_lsn) >= ({timeline}, '{lsn}') \
+               OR (old.timeline, {OLD_POSITION}) >= ({timeline}, '{lsn}') \
                OR left(pg_walfile_name(pg_current_wal_lsn()), 8) <> '{timeline:08X}')"
         )
     }
@@ -224,11 +227,12 @@ impl CheckpointTable {
                     self.last_seen_row().map(|seen| format!(" AND {}", seen.is_current_or_later())).unwrap_or_default();
                 format!(
                     " WHERE old.system_id = EXCLUDED.system_id \
-                     AND (old.timeline, old.confirmed_lsn) <= (EXCLUDED.timeline, EXCLUDED.confirmed_lsn) \
+                     AND (old.timeline, {OLD_POSITION}) <= (EXCLUDED.timeline, '{lsn}') \
                      AND (old.gap IS NULL OR EXCLUDED.gap IS NOT NULL){is_current}"
                 )
             }
         };
+        let (lsn, publication) = held_back::to_columns(lsn, checkpoint.publication.as_deref());
         format!(
             "INSERT INTO {CHECKPOINT_TABLE} AS old (slot, system_id, timeline, confirmed_lsn, stream, stream_created, \
                stream_sequence, snapshot, snapshot_after, publication, gap, updated_at, stream_event, low_watermark) \
@@ -250,7 +254,7 @@ impl CheckpointTable {
             snapshot = literal(visible.map(|visible| visible.snapshot.as_str())),
             after = visible.map_or_else(|| "NULL".to_owned(), |visible| format!("'{}'", visible.after)),
             watermark = literal(checkpoint.low_watermark.as_deref()),
-            publication = literal(checkpoint.publication.as_deref()),
+            publication = literal(publication.as_deref()),
             event = literal(stream.and_then(|stream| stream.event).map(|event| event.to_string()).as_deref()),
             gap = literal(checkpoint.gap.as_deref()),
         )
@@ -340,7 +344,8 @@ pub(crate) fn checkpoint(row: &SimpleQueryRow) -> Result<Checkpoint, Fault> {
         _ => None,
     };
     let at = Timestamp::from_unix_micros(text(row, "at").parse().map_err(error::protocol)?);
-    let (publication, gap) = (optional(row, "publication"), optional(row, "gap").map(Into::into));
+    let (lsn, publication) = held_back::from_columns(lsn, optional(row, "publication"));
+    let gap = optional(row, "gap").map(Into::into);
     Ok(Checkpoint {
         confirmed: Confirmed { history, lsn },
         last_commit: None,
@@ -403,7 +408,7 @@ mod tests {
         );
         assert!(
             sql.ends_with(
-                "EXCLUDED.confirmed_lsn) AND (old.gap IS NULL OR EXCLUDED.gap IS NOT NULL) \
+                "'0/16B3748') AND (old.gap IS NULL OR EXCLUDED.gap IS NOT NULL) \
                            RETURNING (extract(epoch FROM updated_at) * 1000000)::bigint AS at"
             ),
             "{sql}"
@@ -428,7 +433,7 @@ mod tests {
         let table = table();
         *table.lock_last_seen() = Some(KnownRow { confirmed: example().confirmed, at: Timestamp::from_unix_micros(5) });
         let sql = table.upsert_sql(&example(), Replace::Earlier);
-        assert!(sql.contains(">= 5 OR (old.timeline, old.confirmed_lsn) >= (2, '0/16B3748')"), "{sql}");
+        assert!(sql.contains(&format!(">= 5 OR (old.timeline, {OLD_POSITION}) >= (2, '0/16B3748')")), "{sql}");
         assert!(sql.contains("<> '00000002')"), "{sql}");
         assert!(!table.upsert_sql(&example(), Replace::Anything).contains("pg_walfile_name"));
     }

@@ -121,6 +121,7 @@ impl SlotSource {
             id: "id".into(),
             entry: format!("{oid}:a"),
             state,
+            withheld_from: None,
         };
         let tables = [(OLD, TableState::COVERED)].into_iter().chain(new.map(|state| (NEW, state)));
         let tables = TableSet { outbox: Arc::new(outbox()), published: Some(tables.map(table).collect()) };

@@ -14,6 +14,7 @@ use crate::error::{self, PRIVILEGE, hint_own_tables};
 use crate::options::{Moment, Pending, SourceOptions, TableName};
 use crate::setup::publication::tables_of;
 use crate::sql::{quote_ident, quote_literal};
+use crate::store::checkpoint::OLD_POSITION;
 
 /// The table of the records, in schema `waljet`.
 pub(crate) const TABLE: &str = "covered_table";
@@ -103,15 +104,15 @@ impl Stored {
         let sql = format!(
             "SELECT json_build_object('publication', publication, 'polled', array_remove({}::oid[], NULL)::bigint[], 'records', ARRAY( \
                SELECT json_build_object('name', outbox_name, 'oid', outbox::bigint, 'state', state, \
-                 'is_early', (not_before > confirmed_lsn) IS TRUE, 'since', coalesce(not_before - '0/0', 0), \
+                 'is_early', (not_before > {OLD_POSITION}) IS TRUE, 'since', coalesce(not_before - '0/0', 0), \
                  'has_begun', to_jsonb(covered_table) ->> 'copy_began_at' IS NOT NULL, 'search', CASE WHEN searched_at IS NOT NULL THEN \
                    json_build_object('at', searched_at, 'xid', searched_xid::text::numeric) END, \
                  'identity', CASE WHEN id_name IS NOT NULL THEN json_build_object('id_name', id_name, 'key_scope', key_scope) END) \
-               FROM waljet.{TABLE} WHERE slot = own.slot AND (outbox <> 0 OR not_before > confirmed_lsn)), 'has_run', stream IS NOT NULL, \
+               FROM waljet.{TABLE} WHERE slot = own.slot AND (outbox <> 0 OR not_before > {OLD_POSITION})), 'has_run', stream IS NOT NULL, \
              'own_oid', 'waljet.{TABLE}'::regclass::oid::bigint, \
              'has_mark', EXISTS (SELECT FROM pg_proc WHERE proname = {}::name \
                AND pronamespace = to_regnamespace('waljet'))) \
-             FROM (SELECT {}::text AS slot) own LEFT JOIN waljet.checkpoint USING (slot)",
+             FROM (SELECT {}::text AS slot) own LEFT JOIN waljet.checkpoint old USING (slot)",
             if flag(&schema, "may_poll") { "tables" } else { "NULL" },
             quote_literal(&mark_name(slot)),
             quote_literal(slot)

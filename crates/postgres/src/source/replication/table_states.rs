@@ -40,6 +40,7 @@ pub(super) fn all_covered(found: &FoundTables, published: &Published) -> Vec<Pub
             id,
             entry: entry.clone(),
             state: TableState::COVERED,
+            withheld_from: None,
         })
     };
     published.all.iter().map(|one| &one.fingerprint).zip(&found.source.tables).filter_map(table).collect()
