@@ -44,8 +44,8 @@ pub use connect::steps::Steps;
 pub use connect::url_list::split_urls;
 pub use error::CODES;
 pub use options::{
-    Messages, Moment, NewTable, Patterns, Pending, PolledTable, SourceOptions, SourceTable, TableChanges, TableName,
-    TablePattern, Unread,
+    Messages, Moment, NewTable, Patterns, Pending, PolledTable, Rejection, SourceOptions, SourceTable, TableChanges,
+    TableName, TablePattern, Unread,
 };
 pub use outbox::candidates::{by_shape, event_tables, outbox_tables};
 pub use outbox::clean_up_lock::CleanUpLock;
@@ -64,7 +64,7 @@ pub use outbox::time_zone;
 pub use setup::check::access::check_access;
 pub use setup::check::before_init::{Grantee, check_init};
 pub use setup::check::ids::COMMON_IDS;
-pub use setup::check::table::missing_columns;
+pub use setup::check::table::{first_table_fault, missing_columns};
 pub use setup::check::unpublished::unpublished_columns;
 pub use setup::check::{check, check_with};
 pub use setup::consumer::{check_dispatcher, init_consumer};

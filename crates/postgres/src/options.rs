@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use waljet_event::matches_pattern;
-use waljet_fault::Fault;
+use waljet_fault::{Code, Fault, Hint};
 use waljet_pgoutput::Oid;
 use waljet_pipeline::tables::CopyPermit;
 use waljet_pipeline::{Columns, OutboxTable, TableIdentity};
@@ -123,6 +123,8 @@ pub struct TablePattern {
 pub struct TableChanges {
     /// The tables that the relay leaves out.
     pub unread: Vec<(TableName, Unread)>,
+    /// Why each of them that is [`Unread::Rejected`] has failed a check.
+    pub rejections: Vec<Rejection>,
     /// The tables that the relay reads, but whose rows the checkpoint says nothing about.
     pub pending: Vec<(TableName, Pending)>,
     /// Those pending tables whose first rows a running relay can copy on this server. The others need a catch-up.
@@ -131,6 +133,19 @@ pub struct TableChanges {
     pub gone: Vec<Oid>,
     /// The dropped tables with their former OIDs, under which the WAL may still have events.
     pub dropped: Vec<(SourceTable, Oid)>,
+}
+
+/// The fault that a check has found in a new table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejection {
+    /// The table.
+    pub table: TableName,
+    /// See [`Fault::code`].
+    pub code: Code,
+    /// See [`Fault::message`].
+    pub message: String,
+    /// See [`Fault::advice`].
+    pub advice: Option<Hint>,
 }
 
 /// A table that is read, and that the checkpoint does not cover.
@@ -155,6 +170,8 @@ pub enum Unread {
     Unprepared,
     /// It is new, and matches a pattern, but lacks a configured column.
     Unfit,
+    /// It is new, and matches a pattern, but fails one of the checks that precede a start.
+    Rejected,
     /// It is new, and the patterns match too many other tables.
     TooMany,
     /// It is new, and the role may not read it.

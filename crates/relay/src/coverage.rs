@@ -4,6 +4,8 @@
 //! All other code gets options that are [narrowed] to these tables. Except for [`narrow`], the functions expect options
 //! whose patterns are [expanded](crate::patterns).
 
+mod new_tables;
+
 use std::collections::HashSet;
 
 use waljet_fault::Fault;
@@ -21,7 +23,10 @@ pub fn applies(config: &RelayOptions) -> bool {
 /// Finds the tables that were added or dropped, and changes nothing.
 pub fn read(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
     Box::pin(async move {
-        Ok(if applies(config) { Coverage::read(&config.source).await?.changes } else { TableChanges::default() })
+        if !applies(config) {
+            return Ok(TableChanges::default());
+        }
+        new_tables::check(config, Coverage::read(&config.source).await?.changes).await
     })
 }
 
@@ -30,7 +35,7 @@ pub fn update(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
     Box::pin(async move {
         let coverage = Coverage::read(&config.source).await?;
         coverage.store(&config.source).await?;
-        Ok(coverage.changes)
+        new_tables::check(config, coverage.changes).await
     })
 }
 
@@ -52,7 +57,7 @@ pub fn narrow(config: &RelayOptions) -> Call<'_, Result<RelayOptions, Fault>> {
 /// Returns the options without the unread tables. If no table would be left and there is no pattern, all stay, and the
 /// source reports them.
 pub fn narrowed(config: &RelayOptions, changes: TableChanges) -> RelayOptions {
-    let (mut config, TableChanges { unread, pending, permits, gone, dropped }) = (config.clone(), changes);
+    let (mut config, TableChanges { unread, rejections, pending, permits, gone, dropped }) = (config.clone(), changes);
     (config.source.changes.pending, config.source.changes.permits) = (pending, permits);
     config.source.changes.gone.extend(gone);
     if has_nothing_to_read(&config, &unread) {
@@ -74,6 +79,7 @@ pub fn narrowed(config: &RelayOptions, changes: TableChanges) -> RelayOptions {
         remove(polled, &is_unread);
     }
     config.source.changes.unread.extend(unread);
+    config.source.changes.rejections.extend(rejections);
     config.source.changes.dropped.extend(dropped);
     config
 }
@@ -90,9 +96,17 @@ pub fn without(config: &RelayOptions, changes: &TableChanges, reasons: &[Unread]
     narrowed(config, changes)
 }
 
+/// Returns the options for only some of the tables.
+pub(crate) fn only(config: &RelayOptions, is_kept: impl Fn(&TableName) -> bool) -> RelayOptions {
+    let others = config.source.tables.iter().filter(|table| !is_kept(&table.name));
+    let unread = others.map(|table| (table.name.clone(), Unread::Undecided)).collect();
+    let pending = config.source.changes.pending.clone();
+    narrowed(config, TableChanges { unread, pending, ..TableChanges::default() })
+}
+
 /// Returns why each unread table is left out.
 pub fn faults<'a>(config: &'a RelayOptions, changes: &'a TableChanges) -> impl Iterator<Item = (Unread, Fault)> + 'a {
-    changes.unread.iter().map(|(name, unread)| (*unread, explain(&config.source, name, *unread)))
+    changes.unread.iter().map(|(name, unread)| (*unread, explain(&config.source, changes, name, *unread)))
 }
 
 /// Returns the fault of the first table whose events wait.

@@ -13,7 +13,7 @@ use waljet_pipeline::restore::catch_up::Compare;
 use waljet_pipeline::tables::{FirstRows, Oid, SnapshotRange, TableCopy};
 use waljet_postgres::error::TABLE_MISSING;
 use waljet_postgres::installation::coverage::note_copy_begun;
-use waljet_postgres::{SourceOptions, TableChanges, TableFinder, TableName, TableRows, Unread, first_rows};
+use waljet_postgres::{SourceOptions, TableFinder, TableName, TableRows, first_rows};
 
 use crate::catch_up::row_filters::{RowFilters, narrow};
 use crate::live_tables::LiveTables;
@@ -28,10 +28,7 @@ impl LiveTables {
         if names.len() != tables.len() {
             return Err(Fault::new(TABLE_MISSING, "a new table was dropped, or can no longer be read"));
         }
-        let others = all.tables().filter(|(_, name)| !names.contains(name));
-        let unread = others.map(|(_, name)| (name.clone(), Unread::Undecided)).collect();
-        let pending = all.source.changes.pending.clone();
-        let mut only = coverage::narrowed(&all, TableChanges { unread, pending, ..TableChanges::default() });
+        let mut only = coverage::only(&all, |name| names.contains(name));
         only.source.connect = self.connect.clone();
         Ok(only)
     }

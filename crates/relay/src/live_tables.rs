@@ -90,6 +90,11 @@ impl LiveTables {
         let mut options = coverage::narrowed(all, changes.clone());
         options.source.connect = self.configured.source.connect.clone();
         let known = self.options();
+        // This position follows the checkpoint, which alone must not start the background tasks again.
+        for new in &mut options.source.changes.permits {
+            let earlier = known.source.changes.permits.iter().filter(|known| known.oid == new.oid);
+            new.permit.since = earlier.fold(new.permit.since, |since, known| since.min(known.permit.since));
+        }
         let is_same = options.source.reads_same_tables(&known.source);
         // The first comparison also replaces the patterns, even if they match no table.
         let is_first = known.source.patterns.all.len() != options.source.patterns.all.len();

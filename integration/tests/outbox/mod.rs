@@ -3,6 +3,7 @@
 mod cloud_events;
 mod due_times;
 mod existing_tables;
+mod first_rows;
 mod large_rows;
 mod lost_stream;
 mod mapping;

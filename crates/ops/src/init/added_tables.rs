@@ -54,7 +54,11 @@ impl AddedRows {
                 }
                 (request.backfill, request.skip_existing) = (false, false);
             }
-            *relay = coverage::without(relay, &changes, &[Unread::Dropped, Unread::Unfit, Unread::TooMany]);
+            *relay = coverage::without(
+                relay,
+                &changes,
+                &[Unread::Dropped, Unread::Unfit, Unread::Rejected, Unread::TooMany],
+            );
             Ok(Some(added))
         })
     }

@@ -52,9 +52,9 @@ pub(super) fn changed_tables(relay: &RelayOptions) -> Vec<Problem> {
     unread.chain(pending).collect()
 }
 
-/// Reports the tables that were dropped before a polling relay had published their rows.
+/// Reports the tables that were dropped before the relay had published their rows.
 pub(super) async fn dropped_with_rows(relay: &RelayOptions) -> Vec<Problem> {
-    if !relay.polls() || !coverage::applies(relay) {
+    if !coverage::applies(relay) {
         return Vec::new();
     }
     let Ok(Ok(faults)) = timeout(ALL_HOSTS_TIMEOUT, Box::pin(lost_tables(&relay.source))).await else {

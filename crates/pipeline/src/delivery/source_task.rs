@@ -415,6 +415,8 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         let (error, code, hint) = (fault.summary(), fault.code, fault.printed_hint().map(display));
         match (fault.action, self.backoff.attempts()) {
             _ if code == TABLES_CHANGED => debug!(%code, error, "source stopped"),
+            // The caller knows whether the change is only a new table, and logs it accordingly.
+            (Action::Gap, _) if code == PUBLICATION_CHANGED => debug!(%code, error, "source stopped"),
             // The relay recovers from some gaps by itself. For the others, the caller prints the hint.
             (Action::Gap, _) => warn!(%code, error, "source stopped at a gap: events may be missing from the stream"),
             // The caller logs it when it ends the process.

@@ -5,6 +5,7 @@
 //! round on.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -26,6 +27,8 @@ pub(super) struct PolledCopy {
     pub(super) tables: Vec<Oid>,
     pub(super) database: Arc<dyn FirstRows>,
     created: Instant,
+    /// Whether a read has failed, as it does after one of the tables was dropped.
+    has_failed: Arc<AtomicBool>,
     /// The snapshot of the first rows; `None` before the first round.
     up_to: Option<String>,
     reading: JoinSet<TableCopy>,
@@ -34,7 +37,8 @@ pub(super) struct PolledCopy {
 
 impl PolledCopy {
     pub(super) fn new(tables: Vec<Oid>, database: Arc<dyn FirstRows>) -> Self {
-        Self { tables, database, created: Instant::now(), up_to: None, reading: JoinSet::new(), pages: None }
+        let (created, has_failed) = (Instant::now(), Arc::default());
+        Self { tables, database, created, has_failed, up_to: None, reading: JoinSet::new(), pages: None }
     }
 
     /// Returns whether the next round has to be recorded even if it is empty.
@@ -45,16 +49,17 @@ impl PolledCopy {
         self.up_to.is_none() || self.pages.is_some()
     }
 
-    /// Returns whether the rows are still not read, long after they should be.
+    /// Returns whether the rows are still not read, after a failure or long after they should be.
     pub(super) fn is_stuck(&self) -> bool {
-        self.pages.is_none() && self.created.elapsed() > PATIENCE
+        self.pages.is_none() && (self.has_failed.load(Ordering::Relaxed) || self.created.elapsed() > PATIENCE)
     }
 
     /// Returns the pages once they are read. The first call begins to read the rows up to this round.
     pub(super) fn pages(&mut self, round: &Round) -> Option<&mut Pages> {
         if self.up_to.is_none() {
             let up_to = self.up_to.insert(round.snapshot.clone()).clone();
-            self.reading.spawn(read_first(Arc::clone(&self.database), self.tables.clone(), up_to));
+            let (database, has_failed) = (Arc::clone(&self.database), Arc::clone(&self.has_failed));
+            self.reading.spawn(read_first(database, self.tables.clone(), up_to, has_failed));
         }
         self.pages.as_mut()
     }
@@ -66,7 +71,12 @@ impl PolledCopy {
     }
 }
 
-async fn read_first(database: Arc<dyn FirstRows>, tables: Vec<Oid>, up_to: String) -> TableCopy {
+async fn read_first(
+    database: Arc<dyn FirstRows>,
+    tables: Vec<Oid>,
+    up_to: String,
+    has_failed: Arc<AtomicBool>,
+) -> TableCopy {
     const WHAT: &str = "could not read the first rows of a new table, so its events wait";
     let mut report_at = Some(Instant::now() + PATIENCE - RETRY_DELAY * 2);
     loop {
@@ -75,6 +85,7 @@ async fn read_first(database: Arc<dyn FirstRows>, tables: Vec<Oid>, up_to: Strin
             Err(fault) if report_at.take_if(|at| *at <= Instant::now()).is_some() => log_fault!(warn, fault, "{WHAT}"),
             Err(fault) => debug!(error = fault.summary(), "{WHAT}"),
         }
+        has_failed.store(true, Ordering::Relaxed);
         sleep(RETRY_DELAY).await;
     }
 }

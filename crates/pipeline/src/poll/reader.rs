@@ -174,6 +174,8 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
         if !self.is_copying.swap(true, Ordering::Relaxed) {
             self.wake_pipeline(before, read_state).await;
             copy.database.note_begun(&copy.tables).await?;
+            // A relay that has taken the lease before that record copies the tables itself.
+            self.database.renew().await?;
         }
         let commit_lsn = before.end;
         read_state.push(SourceChange::Begin { commit_lsn, commit_time: round.at, xid: Xid(0) });

@@ -30,8 +30,8 @@ use crate::{ChangeSource, Confirmed, Frame, Identity, Resume, SourceChange, Tabl
 
 /// A slot's source, with the first rows of the tables that it reports as [`TableState::Copying`].
 ///
-/// If the source has such a table when it connects, it must start at the slot's own position, and its first frame must
-/// be [ready](ChangeSource::ready) and name the tables.
+/// If the source has such a table when it connects, it must start no later than that table's `since`, and its first
+/// frame must be [ready](ChangeSource::ready) and name the tables.
 #[derive(Debug)]
 pub struct CopyingSource<S> {
     source: S,
@@ -67,6 +67,8 @@ struct Connection {
     used: Lsn,
     /// The transactions before this position are read only for the rows of the new tables.
     wanted_from: Lsn,
+    /// The position of the checkpoint at the start.
+    resumed_at: Lsn,
     last_commit_time: Timestamp,
 }
 
@@ -130,7 +132,11 @@ impl Connection {
         self.new.values_mut().for_each(|new| new.is_gone = true);
         for table in tables.published.iter().flatten().filter(|table| !self.copied.contains_key(&table.oid)) {
             if let TableState::Copying { since } = table.state {
-                let hold = self.new.get(&table.oid).and_then(|known| known.hold);
+                // After an accepted gap, the position may be one of another cluster.
+                let since = since.min(self.resumed_at.max(self.passed));
+                // An earlier connection may have withheld rows that the checkpoint has passed.
+                let earlier = (since < self.resumed_at).then_some(since.max(self.passed));
+                let hold = self.new.get(&table.oid).map_or(earlier, |known| known.hold);
                 self.new.insert(table.oid, NewTable { table: table.clone(), since, hold, is_gone: false });
             }
         }
@@ -252,6 +258,14 @@ impl Connection {
                 }
                 SourceChange::Layout(layout)
             }
+            SourceChange::Delete { table, key } => {
+                self.withheld.note_delete(table, &key);
+                SourceChange::Delete { table, key }
+            }
+            change @ SourceChange::Commit { .. } => {
+                self.withheld.end_transaction();
+                change
+            }
             change => change,
         };
         Ok(Some(Frame::Change { wal_end, size, change }))
@@ -350,8 +364,8 @@ impl<S: ChangeSource> ChangeSource for CopyingSource<S> {
         self.connection.copier = None;
         let identity = self.source.connect(resume).await?;
         let (passed, used) = (identity.slot_confirmed, identity.wal_end);
-        let wanted_from = resume.map_or(Lsn::ZERO, |resume| resume.start());
-        self.connection = Connection { passed, used, wanted_from, ..Connection::default() };
+        let (wanted_from, resumed_at) = resume.map(|resume| (resume.start(), resume.confirmed.lsn)).unwrap_or_default();
+        self.connection = Connection { passed, used, wanted_from, resumed_at, ..Connection::default() };
         if let Some(first) = self.source.ready() {
             let first = self.handle(first?)?;
             self.connection.queue.extend(first);

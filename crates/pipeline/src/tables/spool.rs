@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn records_keep_their_order_across_the_file_and_the_buffer() -> io::Result<()> {
-        let records: Vec<Vec<u8>> = (0..7).map(|byte| vec![byte; usize::from(byte) * BUFFER_BYTES / 9]).collect();
+        let records: Vec<Vec<u8>> = (0..7).rev().map(|byte| vec![byte; usize::from(byte) * BUFFER_BYTES / 9]).collect();
         let mut spool = Spool::default();
         records.iter().try_for_each(|record| spool.push(record))?;
         assert!(spool.file.is_some() && !spool.buffer.is_empty());

@@ -16,7 +16,8 @@ pub const WITHHELD: &str = " withheld=";
 /// The recorded permission to publish the rows of a table that the checkpoint does not cover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopyPermit {
-    /// An operator has excluded the rows of the transactions that were committed before this position.
+    /// The slot's rows before this position are no events: an operator has excluded them, or the checkpoint had passed
+    /// them before the table was added.
     pub since: Lsn,
     /// Whether some of the rows may be in the stream: a copy has begun, or the relay has read the table before.
     pub may_be_published: bool,

@@ -23,6 +23,8 @@ pub(super) struct Withheld {
     /// The index of the last layout of each table.
     current: BTreeMap<Oid, usize>,
     ids: IdSet,
+    /// The row that the open transaction has just deleted.
+    deleted: Option<IdDigest>,
 }
 
 /// A layout, with the place of its id column.
@@ -69,8 +71,8 @@ impl Withheld {
         let index = *self.current.get(&table).ok_or_else(|| not_kept("a row came before its layout"))?;
         let layout = &self.layouts[index];
         if let Some(id) = layout.id_of(&new).filter(|_| !is_late) {
-            // An `UPDATE` has moved the row to another partition.
-            if layout.layout.moves != Moves::Never && self.ids.contains(&id) {
+            // An `UPDATE` has moved a withheld or a copied row to another partition.
+            if layout.layout.moves != Moves::Never && (self.deleted.take() == Some(id) || self.ids.contains(&id)) {
                 return Ok(());
             }
             self.ids.insert(id);
@@ -81,6 +83,14 @@ impl Withheld {
             false => PgOutputMessage::Insert(waljet_pgoutput::Insert { relation, new }),
         };
         self.spool.push(&message.to_bytes().map_err(not_kept)?).map_err(not_kept)
+    }
+
+    pub(super) fn note_delete(&mut self, table: Oid, key: &Tuple) {
+        self.deleted = self.current.get(&table).and_then(|index| self.layouts[*index].id_of(key));
+    }
+
+    pub(super) fn end_transaction(&mut self) {
+        self.deleted = None;
     }
 
     /// Returns whether a copied row is also withheld.
@@ -127,4 +137,29 @@ impl Withheld {
 fn not_kept(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Fault {
     let what = format!("could not keep the rows of a new table in a temporary file: {}", cause.into());
     Fault::acting(CATCH_UP, Action::Retry, what).hint("set TMPDIR to a writable directory with free space")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ColumnLayout;
+
+    #[test]
+    fn a_row_that_moves_to_another_partition_is_not_new() -> Result<(), Fault> {
+        let (table, mut withheld) = (Oid(1), Withheld::default());
+        let columns = vec![ColumnLayout { name: "id".into(), now: None, type_oid: Oid(25) }];
+        let layout = TableLayout { table, outbox: None, moves: Moves::Whole, columns, unclear: Vec::new() };
+        withheld.describe(Layout::new(layout, "id"));
+        let row = |id: &str| Tuple::from_iter([ColumnValue::Text(id.as_bytes())]);
+        withheld.note_delete(table, &row("moved"));
+        withheld.push(table, row("moved"), false)?;
+        withheld.note_delete(table, &row("written again"));
+        withheld.end_transaction();
+        withheld.push(table, row("written again"), false)?;
+        let mut release = withheld.release(vec![table])?;
+        let released = withheld.next(&mut release)?.map(|(_, change)| change);
+        assert_eq!(released, Some(SourceChange::Insert { table, row: row("written again") }));
+        assert!(withheld.next(&mut release)?.is_none());
+        Ok(())
+    }
 }

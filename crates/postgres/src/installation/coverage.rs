@@ -83,7 +83,7 @@ pub struct Coverage {
     obsolete: Vec<String>,
     /// The records that become [`FORMER`], each with the OID that it keeps.
     former: Vec<(Record, u32)>,
-    /// The tables that were dropped before a polling relay began to read them.
+    /// The tables that were dropped before a polling relay began to read them, or while their rows were withheld.
     never_read: Vec<String>,
     /// The fingerprint in the checkpoint, and the same without the dropped tables.
     fingerprints: Option<(String, String)>,
@@ -198,7 +198,9 @@ impl Coverage {
         let is_unread =
             |record: &&&Record| gone.contains(&record.oid) && record.state != COVERED && record.state != FORMER;
         let never_read = forgotten.iter().filter(is_unread).filter(|record| !listed.contains(&record.oid));
-        coverage.never_read = never_read.filter(|_| source.polled.is_some()).map(|one| one.oid.to_string()).collect();
+        let is_lost =
+            |one: &&&Record| source.polled.is_some() || stored.has_left_withheld_rows && one.pending().is_some();
+        coverage.never_read = never_read.filter(is_lost).map(|one| one.oid.to_string()).collect();
         let (former, forgotten): (Vec<&Record>, Vec<_>) = forgotten.into_iter().partition(|one| one.identity.is_some());
         let kept_oid = |record: &Record| if gone.contains(&record.oid) { 0 } else { record.oid };
         coverage.former = former.iter().map(|record| ((*record).clone(), kept_oid(record))).collect();
@@ -296,7 +298,7 @@ impl Coverage {
             }
             let pending = decision.and_then(Record::pending).unwrap_or(Pending::Empty);
             if unread.is_none() && (source.polled.is_some() || allows_copies(control)) {
-                let permit = decision.map(Record::permit).unwrap_or_default();
+                let permit = stored.permit(decision);
                 self.changes.permits.push(NewTable { name: name.clone(), oid: Oid(found.oid), permit });
             }
             match unread {

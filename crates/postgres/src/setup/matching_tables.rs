@@ -115,7 +115,12 @@ pub fn set_up_new_tables<'a>(source: &'a SourceOptions, changes: &'a TableChange
         let owned = control.rows_of_each("read the owners of the new tables", [], listed, &sql).await?;
         let owned: Vec<_> =
             waiting.into_iter().zip(owned).filter(|(_, rows)| !rows.is_empty()).map(|(name, _)| name).collect();
-        let mut new = source.clone();
+        control.keep_open();
+        if owned.is_empty() {
+            return Ok(());
+        }
+        // This may wait for the writers of a table, and the other tables depend on the common connection.
+        let (control, mut new) = (ControlConnection::connect(&source.connect).await?, source.clone());
         new.tables.retain(|table| owned.contains(&&table.name));
         if let Some(polled) = &mut new.polled {
             polled.retain(|table| owned.contains(&&table.name));
@@ -124,10 +129,9 @@ pub fn set_up_new_tables<'a>(source: &'a SourceOptions, changes: &'a TableChange
                     prepare_table(&control, found, true).await?;
                 }
             }
-        } else if !owned.is_empty() {
+        } else {
             add(&control, &new, &Published::read(&control, &new).await?).await?;
         }
-        control.keep_open();
         Ok(())
     })
 }

@@ -204,7 +204,9 @@ impl ReplicationSource {
             let fault = publication_watch::until_corrected(renamed.unwrap_or(fault));
             return Err(fault.retry_within(RECHECK_INTERVAL));
         }
-        if let SampleComparison::Changed(from, to) = comparison {
+        if let SampleComparison::Changed(from, to) = comparison
+            && options.changes.pending.is_empty()
+        {
             warn_of_change(&options, from, to);
         }
         // Open the replication connection, and identify the server behind it.
@@ -250,8 +252,11 @@ impl ReplicationSource {
         let streaming = options.streaming && self.fallback.is_none();
         walsender.values = Values { messages: options.messages != Messages::Off, binary, streaming };
         // The slot has stayed before the rows that an earlier connection has withheld.
-        let is_copying = continued.iter().flatten().any(|table| matches!(table.state, TableState::Copying { .. }));
-        let from = resume.filter(|_| !is_copying).map_or(Lsn::ZERO, |resume| resume.start());
+        let withheld = continued.iter().flatten().filter_map(|table| match table.state {
+            TableState::Copying { since } => Some(since),
+            _ => None,
+        });
+        let from = withheld.fold(resume.map_or(Lsn::ZERO, |resume| resume.start()), Lsn::min);
         walsender.start(&mut wire, from).await?;
         tracing::debug!(server = %control.endpoint, from = %from.max(slot_confirmed), "streaming");
         // Earlier catalog samples came from another cluster or timeline, and verify nothing on this one.

@@ -23,6 +23,7 @@ use waljet_pipeline::{
 };
 
 pub(crate) use self::held_back::OLD_POSITION;
+use self::held_back::STAYS;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, text};
@@ -239,11 +240,11 @@ impl CheckpointTable {
              VALUES ({slot}, {system_id}, {timeline}, '{lsn}', {name}, \
                {created}, {sequence}, {snapshot}, {after}, {publication}, {gap}, now(), {event}, {watermark}) \
              ON CONFLICT (slot) DO UPDATE SET system_id = EXCLUDED.system_id, timeline = EXCLUDED.timeline, \
-             confirmed_lsn = EXCLUDED.confirmed_lsn, stream = EXCLUDED.stream, \
-             stream_created = EXCLUDED.stream_created, \
+             confirmed_lsn = CASE WHEN {STAYS} THEN old.confirmed_lsn ELSE EXCLUDED.confirmed_lsn END, \
+             stream = EXCLUDED.stream, stream_created = EXCLUDED.stream_created, \
              stream_sequence = EXCLUDED.stream_sequence, snapshot = EXCLUDED.snapshot, \
              snapshot_after = EXCLUDED.snapshot_after, \
-             publication = CASE WHEN old.publication = EXCLUDED.publication THEN old.publication \
+             publication = CASE WHEN old.publication = EXCLUDED.publication OR {STAYS} THEN old.publication \
                ELSE EXCLUDED.publication END, \
              low_watermark = EXCLUDED.low_watermark, \
              gap = EXCLUDED.gap, updated_at = EXCLUDED.updated_at, stream_event = EXCLUDED.stream_event{where_clause} \

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use tracing::warn;
+use tracing::{info, warn};
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault};
 use waljet_job::{Failure, Reporter, Shutdown};
 use waljet_pipeline::RelayComponent;
-use waljet_pipeline::diagnosis::Authority;
+use waljet_pipeline::diagnosis::{Authority, Cause};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::restore::catch_up::RecoveryOptions;
 use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
@@ -35,7 +35,13 @@ const LEASE_ATTEMPTS: u8 = 10;
 impl RelayService<'_> {
     /// Logs the gap that a catch-up is about to close.
     pub(super) fn announce_catch_up(&self, gap: &[Fault]) {
+        let new = &self.config.source.changes.pending;
         for fault in gap {
+            // The first rows of a new table are no incident, even where they cannot be copied between other events.
+            if let Some((first, _)) = new.first().filter(|_| Cause::of(fault) == Some(Cause::PublicationChanged)) {
+                info!(tables = new.len(), %first, "publishing the first rows of new tables");
+                continue;
+            }
             let what = "publishing the missing events from the table";
             warn!(code = %fault.code, error = fault.summary(), "{what}");
             self.process.changes.note(RelayComponent::Relay, Some(fault.code.name()), what);

@@ -133,7 +133,7 @@ impl SetUp<'_> {
         let mut to_set_up = Box::new(Config::clone(&config));
         to_set_up.relay = patterns::expand(&config.relay).await?;
         let changes = coverage::read(&to_set_up.relay).await?;
-        let left_out = [Unread::Dropped, Unread::Unpublished, Unread::Unfit, Unread::TooMany];
+        let left_out = [Unread::Dropped, Unread::Unpublished, Unread::Unfit, Unread::Rejected, Unread::TooMany];
         to_set_up.relay = coverage::without(&to_set_up.relay, &changes, &left_out);
 
         // Create the missing objects. If `dispatch.databases` is set, `add_tables_of_readers` creates the dispatcher's.

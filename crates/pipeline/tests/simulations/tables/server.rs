@@ -11,7 +11,7 @@ use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
 use waljet_pipeline::error::CATCH_UP;
 use waljet_pipeline::journal::Call;
 use waljet_pipeline::tables::{
-    CopiedRows, CopyPermit, FirstRows, PublishedTable, SnapshotRange, TableCopy, TableSet, TableState,
+    CopiedRows, CopyPermit, FirstRows, PublishedTable, SnapshotRange, TableCopy, TableSet, TableState, WITHHELD,
 };
 use waljet_pipeline::testing::options;
 use waljet_pipeline::{
@@ -137,10 +137,12 @@ impl ChangeSource for SlotSource {
         sleep(LATENCY).await;
         let server = self.server.clone();
         let state = server.state();
-        let permit = CopyPermit { since: Lsn::ZERO, may_be_published: state.has_copy_begun };
+        let withheld = self.stored.as_ref().and_then(|stored| stored.split_once(WITHHELD)?.1.parse().ok());
+        let since = withheld.or(resume.map(|resume| resume.confirmed.lsn)).unwrap_or_default();
+        let permit = CopyPermit { since, may_be_published: state.has_copy_begun };
         let is_covered = (self.stored.as_deref() == Some(BOTH)).then_some(true);
         let new = state.is_admitted.then(|| TableState::of(is_covered, Some(permit)));
-        let from = resume.filter(|_| !matches!(new, Some(TableState::Copying { .. }))).map(|resume| resume.start());
+        let from = resume.map(|resume| resume.start().min(since));
         (self.connection, self.read) = (state.connections, state.slot.max(from.unwrap_or_default()));
         self.queue.clear();
         self.name_tables(new);

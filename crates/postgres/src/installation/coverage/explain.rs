@@ -7,11 +7,11 @@ use waljet_pipeline::error::{EXISTING_ROWS, SAME_ID};
 use super::copies;
 use crate::error::{COLUMN_MISSING, POLL_XID, PRIVILEGE, PUBLICATION_TABLE, TABLE_MISSING};
 use crate::installation::patterns;
-use crate::options::{SourceOptions, TableName, Unread};
+use crate::options::{SourceOptions, TableChanges, TableName, Unread};
 
 /// Returns why a table is left out, and what to do about it.
 #[must_use]
-pub fn explain(source: &SourceOptions, table: &TableName, unread: Unread) -> Fault {
+pub fn explain(source: &SourceOptions, changes: &TableChanges, table: &TableName, unread: Unread) -> Fault {
     // The table of a new tenant usually lacks the relay's privileges, too.
     let init = match source.patterns.of(table) {
         Some(_) => {
@@ -34,6 +34,10 @@ pub fn explain(source: &SourceOptions, table: &TableName, unread: Unread) -> Fau
             let why = format!("it matches a pattern, but lacks one of the columns {columns}");
             (COLUMN_MISSING, why, "add the column; if the table is no outbox, narrow the pattern".into())
         }
+        Unread::Rejected => match changes.rejections.iter().find(|rejection| rejection.table == *table) {
+            Some(found) => (found.code, found.message.clone(), found.advice.clone().unwrap_or_default()),
+            None => (COLUMN_MISSING, "it has failed a check".to_owned(), command("check")),
+        },
         Unread::Locked => (
             EXISTING_ROWS,
             "another session has locked it or a table of its pattern, so waljet cannot check its rows".to_owned(),

@@ -1,4 +1,4 @@
-//! Records the tables that were dropped although a polling relay may not have read all their rows. No other table stops
+//! Records the tables that were dropped although the relay may not have published all their rows. No other table stops
 //! for that, so `waljet status` reports each until an operator deletes its record.
 
 use tracing::error;

@@ -61,11 +61,6 @@ impl Record {
         Self { identity: source.patterns.identities.get(table).cloned(), ..Self::new(table, oid, state) }
     }
 
-    pub(super) fn permit(&self) -> CopyPermit {
-        let may_be_published = self.has_begun || self.pending() == Some(Pending::Returned);
-        CopyPermit { since: Lsn(self.since), may_be_published }
-    }
-
     pub(super) fn pending(&self) -> Option<Pending> {
         PENDING.iter().find(|(name, _)| *name == self.state).map(|(_, pending)| *pending)
     }
@@ -78,6 +73,10 @@ pub(super) struct Stored {
     pub(super) publication: Option<String>,
     /// The OIDs of the polled tables.
     pub(super) polled: Option<Vec<u32>>,
+    /// The `confirmed_lsn` column, or zero. No row before it is withheld.
+    complete_to: u64,
+    /// Whether a relay has stopped while it withheld rows of a new table.
+    pub(super) has_left_withheld_rows: bool,
     pub(super) records: Vec<Record>,
     #[serde(skip)]
     pub(super) patterns: Vec<Record>,
@@ -109,6 +108,8 @@ impl Stored {
                    json_build_object('at', searched_at, 'xid', searched_xid::text::numeric) END, \
                  'identity', CASE WHEN id_name IS NOT NULL THEN json_build_object('id_name', id_name, 'key_scope', key_scope) END) \
                FROM waljet.{TABLE} WHERE slot = own.slot AND (outbox <> 0 OR not_before > {OLD_POSITION})), 'has_run', stream IS NOT NULL, \
+             'complete_to', coalesce(confirmed_lsn - '0/0', 0), 'has_left_withheld_rows', (confirmed_lsn < {OLD_POSITION}) IS TRUE \
+               AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = own.slot AND active), \
              'own_oid', 'waljet.{TABLE}'::regclass::oid::bigint, \
              'has_mark', EXISTS (SELECT FROM pg_proc WHERE proname = {}::name \
                AND pronamespace = to_regnamespace('waljet'))) \
@@ -131,6 +132,14 @@ impl Stored {
             return self.polled.iter().flatten().copied().filter(|oid| *oid != 0).collect();
         }
         tables_of(self.publication.as_deref().unwrap_or_default()).iter().map(|oid| oid.0).collect()
+    }
+
+    /// Returns which rows of a pending table may be published. It has no record yet unless there is a `decision`.
+    pub(super) fn permit(&self, decision: Option<&Record>) -> CopyPermit {
+        CopyPermit {
+            since: Lsn(decision.map_or(0, |record| record.since).max(self.complete_to)),
+            may_be_published: decision.is_some_and(|one| one.has_begun || one.pending() == Some(Pending::Returned)),
+        }
     }
 
     pub(super) fn is_restored(&self) -> bool {

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault, Finding, Remedy, hint};
+use waljet_pipeline::error::SAME_ID;
 
 use super::ids;
 use crate::connect::control_connection::ControlConnection;
@@ -111,6 +112,24 @@ pub fn missing_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Vec<Faul
         }
         control.keep_open();
         Ok(faults)
+    })
+}
+
+/// Returns a fault of the tables or their columns for which a relay would not start.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub fn first_table_fault(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
+    Box::pin(async move {
+        let control = options.connect.acquire().await?;
+        let checks = check(&control, options).await?;
+        control.keep_open();
+        // Ids can be unique without a unique index.
+        Ok(checks.into_iter().find_map(|check| match check.finding {
+            Finding::Fault(fault) if fault.code != SAME_ID => Some(fault),
+            _ => None,
+        }))
     })
 }
 

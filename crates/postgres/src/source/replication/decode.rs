@@ -78,6 +78,9 @@ impl ChangeDecoder {
 
     /// Continues with other tables. `is_answer` says that they were compared after the unknown table's transaction.
     pub(crate) fn adopt(&mut self, relations: Relations, is_answer: bool) {
+        if let Some(in_progress) = &mut self.in_progress {
+            in_progress.adopt(&relations);
+        }
         self.relations = relations;
         let Some(descriptions) = &mut self.descriptions else { return };
         let unknown = descriptions.unknown.take_if(|_| is_answer);

@@ -164,6 +164,15 @@ impl InProgress {
         }
     }
 
+    /// Stops dropping the changes of tables that have become outbox tables. Their copy has the earlier ones.
+    pub(crate) fn adopt(&mut self, relations: &Relations) {
+        for table in self.open.values_mut().flat_map(|transaction| transaction.tables.values_mut()) {
+            if let Ok(PgOutputMessage::Relation(relation)) = PgOutputMessage::decode(table.description.clone()) {
+                table.is_unrelated &= relations.is_unrelated(&relation);
+            }
+        }
+    }
+
     /// Returns the transaction of an unfinished block, after the connection has failed.
     pub(crate) fn interrupted(&self) -> Option<Fallback> {
         self.block.map(|xid| Fallback { xid, lsn: self.highest_lsn, reason: "the server failed to stream it" })

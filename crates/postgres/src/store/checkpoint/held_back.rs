@@ -14,6 +14,10 @@ const STORED: &str = " stored=";
 pub(crate) const OLD_POSITION: &str =
     "coalesce(substring(old.publication FROM ' stored=([0-9A-F]+/[0-9A-F]+)')::pg_lsn, old.confirmed_lsn)";
 
+/// Whether an upsert changes neither the position nor the tables of a row that is held back. The writer has read that row,
+/// and has not found the withheld rows again, so both columns stay.
+pub(super) const STAYS: &str = "old.publication = EXCLUDED.publication || ' stored=' || EXCLUDED.confirmed_lsn";
+
 /// Returns the values of the `confirmed_lsn` and `publication` columns.
 pub(super) fn to_columns(confirmed: Lsn, publication: Option<&str>) -> (Lsn, Option<String>) {
     match publication.and_then(|publication| split(publication, WITHHELD)) {
