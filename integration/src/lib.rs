@@ -9,6 +9,7 @@ mod earlier;
 pub mod formats;
 mod pace;
 mod readers;
+pub mod routine;
 mod scrape;
 mod standby;
 mod stream;

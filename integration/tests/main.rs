@@ -39,6 +39,7 @@ mod recovery;
 mod refill;
 mod replay;
 mod replication;
+mod routine;
 mod search;
 mod seek;
 mod servers;

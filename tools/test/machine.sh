@@ -128,6 +128,7 @@ obstacle() {
     old-nats) [ "$(nats_minor "$WALJET_OLD_NATS_SERVER")" -le 10 ] || echo "there is no nats-server 2.9 or 2.10; install one, Go or micromamba" ;;
     movable-time-zones) can_hide_time_zones || echo "this PostgreSQL has its own time zones, or cannot be moved" ;;
     pg_*) [ -x "$WALJET_PG_BIN/$1" ] || echo "this PostgreSQL has no $1" ;;
+    previous-release) tools/previous-release --exists || echo "the history of this repository does not have the previous release" ;;
     small-disk) can_mount 2>/dev/null || echo "the kernel does not let users mount a small disk" ;;
     network-namespace) unshare --net ip link >/dev/null 2>&1 || echo "only root can create a network namespace, with unshare and ip" ;;
     installed-*) command -v "${1#installed-}" >/dev/null || echo "there is no ${1#installed-}" ;;

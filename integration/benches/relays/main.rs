@@ -31,6 +31,7 @@ mod migration;
 mod plot;
 mod polling;
 mod report;
+mod routine;
 mod straightforward;
 mod tenants;
 mod timers;
@@ -58,6 +59,7 @@ usage: ./bench [OPTION]...
        ./bench --migration [OPTION]...   the wait of events around a large UPDATE of another table; see --migration --help
        ./bench --features [OPTION]...    repairs, replays and all other paths, beside the live rate; see --features --help
        ./bench --tenants [OPTION]...     1,000 tables that match a pattern, beside one table; see --tenants --help
+       ./bench --routine [OPTION]...     the wait of other tables' events during routine work; see --routine --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
   --rounds N         how often each is measured; 3
@@ -152,6 +154,9 @@ async fn main() -> Result<()> {
     }
     if args.next_if_eq("--tenants").is_some() {
         return Box::pin(tenants::run(args)).await;
+    }
+    if args.next_if_eq("--routine").is_some() {
+        return Box::pin(routine::run(args)).await;
     }
     if args.peek().is_some_and(|arg| matches!(arg.as_str(), "--help" | "-h")) {
         println!("{USAGE}");

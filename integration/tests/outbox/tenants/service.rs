@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use async_nats::Message;
 use fastrand::Rng;
 use tokio_postgres::Client;
+use waljet_integration::routine::polling_setup_sql;
 use waljet_integration::{nap, pause};
 use waljet_testbed::{Rig, connect};
 
@@ -184,16 +185,7 @@ impl Service {
         let mut grant = format!("GRANT USAGE ON SCHEMA {schema} TO relay; GRANT SELECT ON {schema}.outbox TO relay");
         let prepare = if self.polls {
             grant.push_str(&format!("; GRANT SELECT ON {schema}.outbox_seq_seq TO relay"));
-            // As `waljet init --print` shows it.
-            format!(
-                "CREATE INDEX outbox_waljet_poll ON {schema}.outbox (xid, seq);
-                 CREATE TRIGGER waljet_commit BEFORE INSERT ON {schema}.outbox FOR EACH ROW
-                     WHEN (current_setting('waljet.noted', true) IS DISTINCT FROM '{schema}.outbox'::regclass::oid::text)
-                     EXECUTE FUNCTION waljet.number_commit();
-                 CREATE TRIGGER waljet_xid BEFORE INSERT ON {schema}.outbox FOR EACH ROW
-                     WHEN (NEW.xid IS DISTINCT FROM pg_current_xact_id()) EXECUTE FUNCTION waljet.correct_xid('xid');
-                 ALTER TABLE {schema}.outbox ENABLE ALWAYS TRIGGER waljet_xid, ENABLE ALWAYS TRIGGER waljet_commit"
-            )
+            polling_setup_sql(&schema)
         } else {
             format!("ALTER PUBLICATION waljet ADD TABLE {schema}.outbox")
         };
