@@ -71,6 +71,7 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
 
 async fn measure(title: &str, variant: Variant, messages: u32, options: &Options) -> Result<Delays> {
     let mut site = Site::start(Contestant::DEFAULT.rig_options(&Pair::newest()?)?, variant, 1).await?;
+    site.raise_load();
     site.sizes = Sizes {
         import: SIZES.import.div_ceil(options.divisor),
         tenants: SIZES.tenants.div_ceil(options.divisor),

@@ -36,19 +36,16 @@ async fn probe(port: u16, path: &'static str) -> Result<()> {
 
 impl Relay {
     /// Starts a relay with an admin endpoint and a log of its own, so that it can run beside another one.
-    pub(super) fn start(rig: &Rig, program: &Path, number: usize) -> Result<Self> {
+    pub(super) fn start(rig: &mut Rig, program: &Path, number: usize) -> Result<Self> {
         let admin = PortLease::take()?;
+        // Commands ask the relay at this address, too.
+        rig.set("admin.listen", &format!("127.0.0.1:{}", admin.port()))?;
         let process = Program::start(ProgramOptions {
             program: program.to_owned(),
-            env: vec![("WALJET_ADMIN__LISTEN".into(), format!("127.0.0.1:{}", admin.port()).into())],
             log: rig.log_path().with_file_name(format!("relay-{number}.log")),
             ..rig.program_options(&["run"])
         })?;
         Ok(Self { process, admin, inspected: 0, starts: 0, not_ready: Arc::default(), probing: JoinSet::new() })
-    }
-
-    pub(super) fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.admin.port())
     }
 
     pub(super) async fn until_standing_by(&self) -> Result<()> {
@@ -74,17 +71,17 @@ impl Relay {
                 if let Err(reason) = probe(port, "/readyz").await {
                     not_ready.get_or_init(|| format!("{reason:#}"));
                 }
-                nap(50).await;
+                nap(100).await;
             }
         });
     }
 
-    /// Sends SIGTERM, and waits for a clean exit.
-    pub(super) async fn stop(&mut self) -> Result<()> {
+    /// Sends SIGTERM, and waits for the exit.
+    pub(super) async fn stop(&mut self, must_succeed: bool) -> Result<()> {
         self.probing.shutdown().await;
         self.process.signal(libc::SIGTERM)?;
         let exit = wait_for("the relay to end", LIMIT, async || self.process.ended()).await?;
-        ensure!(exit.success(), "the relay has ended with {exit}");
+        ensure!(exit.success() || !must_succeed, "the relay has ended with {exit}");
         Ok(())
     }
 

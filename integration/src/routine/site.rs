@@ -2,6 +2,8 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -18,8 +20,8 @@ use crate::{CliOutput, LIMIT, broker, nap, run_cli_with, settings, stream_config
 /// The tables that the load writes to, and that no step changes. One matches the pattern, and one is configured by name.
 pub(super) const UNCHANGED: [&str; 2] = ["tenant_old.outbox", "orders.outbox"];
 
-/// The pause between two transactions of the load.
-const LOAD_PAUSE_MILLIS: u64 = 50;
+/// The usual pause between two transactions of the load. Each costs a polling relay a round.
+const LOAD_PAUSE_MILLIS: u64 = 200;
 
 /// How an installation is set up.
 #[derive(Clone, Copy, Debug, Default)]
@@ -63,12 +65,19 @@ pub struct Site {
     /// The checks that have warned at the first start, such as that of the short duplicate window.
     known_warnings: HashSet<String>,
     load: [Series; 2],
+    load_pause_millis: Arc<AtomicU64>,
     names: u32,
     tasks: JoinSet<()>,
 }
 
 /// Commits an event to each unchanged table in turn. Some of its savepoints are rolled back.
-async fn run_load(client: Client, ledger: Ledger, load: [Series; 2], mut random: Rng) -> Result<()> {
+async fn run_load(
+    client: Client,
+    ledger: Ledger,
+    load: [Series; 2],
+    pause: Arc<AtomicU64>,
+    mut random: Rng,
+) -> Result<()> {
     for (table, series) in UNCHANGED.into_iter().zip(load).cycle() {
         let mut sql = ledger.timed_insert_sql(table, series);
         if random.u8(0..10) == 0 {
@@ -78,7 +87,7 @@ async fn run_load(client: Client, ledger: Ledger, load: [Series; 2], mut random:
             );
         }
         client.batch_execute(&sql).await.context("write the load")?;
-        nap(LOAD_PAUSE_MILLIS).await;
+        nap(pause.load(Ordering::Relaxed)).await;
     }
     Ok(())
 }
@@ -124,6 +133,7 @@ impl Site {
             other_program: program.map(Path::to_owned),
             relays: Vec::new(),
             known_warnings: HashSet::new(),
+            load_pause_millis: Arc::new(AtomicU64::new(LOAD_PAUSE_MILLIS)),
             names: 0,
             tasks: JoinSet::new(),
         };
@@ -139,7 +149,7 @@ impl Site {
         let stream = broker(&site.rig).await?.get_stream(STREAM).await?;
         site.spawn(site.ledger.clone().subscribe(stream));
         let (client, random) = (connect(&site.rig.postgres.url()).await?, site.random.fork());
-        site.spawn(run_load(client, site.ledger.clone(), site.load, random));
+        site.spawn(run_load(client, site.ledger.clone(), site.load, Arc::clone(&site.load_pause_millis), random));
         site.settle().await.with_context(|| site.log())?;
         Ok(site)
     }
@@ -179,6 +189,11 @@ impl Site {
             finding.insert_str(0, &format!("{step:?}: "));
         }
         result.with_context(|| format!("the step {step:?}"))
+    }
+
+    /// Lets the load commit about 20 transactions a second instead of 5.
+    pub fn raise_load(&self) {
+        self.load_pause_millis.store(50, Ordering::Relaxed);
     }
 
     /// Returns a number for a name that has not been used yet.
@@ -317,9 +332,7 @@ impl Site {
     /// Starts a further relay, which becomes the current one.
     pub fn start_relay(&mut self) -> Result<()> {
         let program = self.other_program.clone().unwrap_or_else(|| self.rig.program_options(&[]).program);
-        let relay = Relay::start(&self.rig, &program, self.relays.len())?;
-        // Commands ask the relay at this address.
-        self.rig.set("admin.listen", &relay.address())?;
+        let relay = Relay::start(&mut self.rig, &program, self.relays.len())?;
         self.relays.push(relay);
         Ok(())
     }
@@ -331,7 +344,9 @@ impl Site {
 
     /// Stops the current relay with SIGTERM.
     pub async fn stop_relay(&mut self) -> Result<()> {
-        self.relay()?.stop().await
+        // Release 0.8.0 restarts its main loop after each change of the tables, and exits with 1 if it is stopped then.
+        let must_succeed = self.other_program.is_none();
+        self.relay()?.stop(must_succeed).await
     }
 
     /// Kills the current relay.
@@ -351,7 +366,7 @@ impl Site {
         self.start_relay()?;
         let [.., active, standby] = &mut self.relays[..] else { bail!("no relay was active") };
         standby.until_standing_by().await?;
-        active.stop().await?;
+        active.stop(true).await?;
         standby.until_ready().await
     }
 

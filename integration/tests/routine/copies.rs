@@ -33,6 +33,7 @@ async fn a_large_copy_holds_up_no_other_table_and_survives_a_kill(variant: Varia
     let seed = seed()?;
     println!("WALJET_SEED={seed}");
     let mut site = Site::start(options(&Pair::newest()?)?, variant, seed).await?;
+    site.raise_load();
     let copied = async {
         let table = kill_during_a_copy(&mut site, FIRST_ROWS / 2).await?;
         ensure!(site.ledger.load_within(table.series) > 0, "no other event was published between the pages");
