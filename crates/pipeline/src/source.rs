@@ -99,6 +99,11 @@ pub trait ChangeSource: Send {
         false
     }
 
+    /// Returns whether the reader that the last connection attempt has met is another relay, and no foreign program.
+    fn has_met_relay(&self) -> bool {
+        false
+    }
+
     /// Sets the position to report as flushed. It never goes back. Does not wait.
     fn report(&mut self, flushed: Lsn);
 

@@ -136,6 +136,10 @@ impl ChangeSource for RelaySource {
         forward!(self, [Wal, Poll], source => source.is_copying())
     }
 
+    fn has_met_relay(&self) -> bool {
+        forward!(self, [Wal, Poll], source => source.has_met_relay())
+    }
+
     fn skips(&self) -> bool {
         forward!(self, [Wal, Poll], source => source.skips())
     }

@@ -74,7 +74,7 @@ steps! {
     NamedTableWithRows,
     /// A tenant gets another name that matches the pattern.
     RenameTenant,
-    /// A named table gets another name, also in the configuration.
+    /// A named table gets another name during a deployment, also in the configuration.
     RenameNamedTable,
     /// A new table takes the place of a tenant's.
     ReplaceTenant,

@@ -262,10 +262,12 @@ impl Site {
 
     pub(super) async fn rename_named(&mut self) -> Result<()> {
         let table = self.take_named().await?;
+        self.stop_relay().await?;
         let renamed = self.rename(table, "module").await?;
         self.named.push(renamed);
         self.configure()?;
-        self.restart().await
+        self.start_relay()?;
+        self.until_ready().await
     }
 
     /// Puts a new table into the place of this one, whose series continues.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::field::display;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
 
@@ -23,7 +23,7 @@ use crate::delivery::replay_window::ReplayWindowTracker;
 use crate::delivery::sink_state::SourceItem;
 use crate::delivery::transaction::{Assembler, AssemblerStep};
 use crate::delivery::window::WindowBudget;
-use crate::error::{DEAD_LETTERS_TAKEN, PUBLICATION_CHANGED, SLOT_ACTIVE, TABLES_CHANGED};
+use crate::error::{DEAD_LETTERS_TAKEN, OUTBOX_RENAMED, PUBLICATION_CHANGED, SLOT_ACTIVE, TABLES_CHANGED};
 use crate::metrics::DROPPED;
 use crate::pause::Requests;
 use crate::retry::Backoff;
@@ -140,14 +140,16 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             };
             let Err(fault) = ended else { return Ok(()) };
             self.is_routine_reconnect = (fault.code, fault.action) == (TABLES_CHANGED, Action::Retry);
-            if self.is_routine_reconnect {
-                debug!(reason = fault.summary(), "reconnecting with other tables");
-                // Beyond the checkpoint, the last rows of a dropped table would look unread.
+            // Beyond the checkpoint, the last rows of a dropped table would look unread. After a rename, the relay is
+            // restarted before it connects again, and a work queue does not show which events it had stored.
+            if self.is_routine_reconnect || fault.code == OUTBOX_RENAMED {
                 tokio::time::timeout(SETTLE_TIMEOUT, self.checkpoint_writer.save_at(self.last_mark)).await.ok();
-                self.checkpoint_writer.set_history_verified(false);
-                continue;
             }
             self.checkpoint_writer.set_history_verified(false);
+            if self.is_routine_reconnect {
+                debug!(reason = fault.summary(), "reconnecting with other tables");
+                continue;
+            }
             let fault = self.handle_connection_loss(fault);
             if fault.action == Action::Gap {
                 if ![PUBLICATION_CHANGED, TABLES_CHANGED].contains(&fault.code) {
@@ -424,8 +426,9 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             (_, attempts) if self.logged.should_log(code) => {
                 if was_open {
                     warn!(%code, error, hint, attempts, "source lost; reconnecting");
+                } else if code == SLOT_ACTIVE && self.source.has_met_relay() {
+                    info!(%code, error, hint, attempts, "another relay is active; waiting to take over");
                 } else if code == SLOT_ACTIVE {
-                    // This is normal for a second relay. It stays a warning, since the reader may be another program.
                     warn!(%code, error, hint, attempts, "the source has another reader; waiting to take over");
                 } else {
                     warn!(%code, error, hint, attempts, "could not connect to the source; retrying");

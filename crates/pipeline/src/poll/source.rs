@@ -188,6 +188,10 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D
         self.connection.as_ref().is_some_and(|connection| connection.is_copying.load(Ordering::Relaxed))
     }
 
+    fn has_met_relay(&self) -> bool {
+        true
+    }
+
     fn activity(&self) -> &'static str {
         "polling"
     }

@@ -418,6 +418,10 @@ impl<S: ChangeSource> ChangeSource for CopyingSource<S> {
         !copying.is_empty() || !matches!(queue.back(), None | Some(Frame::Tables(_)))
     }
 
+    fn has_met_relay(&self) -> bool {
+        self.source.has_met_relay()
+    }
+
     fn report(&mut self, flushed: Lsn) {
         self.connection.holds.retain(|(end, _)| *end > flushed);
         self.source.report(self.connection.limit(flushed));

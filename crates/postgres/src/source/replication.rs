@@ -101,6 +101,8 @@ pub struct ReplicationSource {
     has_reported_skips: bool,
     /// Whether another session read the slot since the last connection, so that the slot may rightly have advanced.
     had_other_reader: bool,
+    /// Whether the last such session had the name of a relay.
+    has_met_relay: bool,
     /// Whether the server could not send the text of a row, so that binary values are needed.
     binary: bool,
     /// A large transaction that the last session could not receive while it was in progress (`streaming = on`).
@@ -129,6 +131,7 @@ impl ReplicationSource {
             relations: Relations::default(),
             has_reported_skips: false,
             had_other_reader: false,
+            has_met_relay: false,
             binary: false,
             fallback: None,
             finder: None,
@@ -307,8 +310,9 @@ impl ReplicationSource {
         }
         match slot.active_pid {
             Some(pid) => {
-                self.had_other_reader = true;
-                Err(slot::active(control, name, pid, Action::Retry).await)
+                let (fault, is_relay) = slot::read_by(control, name, pid, Action::Retry).await;
+                (self.had_other_reader, self.has_met_relay) = (true, is_relay);
+                Err(fault)
             }
             None => Ok(slot),
         }
@@ -415,6 +419,10 @@ impl ChangeSource for ReplicationSource {
 
     fn expect_publication(&mut self, stored: Option<&str>) {
         self.stored = stored.map(str::to_owned);
+    }
+
+    fn has_met_relay(&self) -> bool {
+        self.has_met_relay
     }
 
     fn skips(&self) -> bool {
