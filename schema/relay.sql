@@ -497,11 +497,18 @@ DECLARE
     noted text;
 BEGIN
     IF TG_RELID = 'waljet.commit_order'::regclass THEN
+        -- A transaction that has become read-only can neither draw a number nor store one, and commits without.
+        IF current_setting('transaction_read_only') = 'on' THEN RETURN NEW; END IF;
         INSERT INTO waljet.commit_order VALUES (NEW.xid, NEW.outbox, nextval('waljet.commit_number'))
         ON CONFLICT (xid, outbox) DO UPDATE SET number = EXCLUDED.number;
         -- SET CONSTRAINTS may have run this before the commit. A further insert then asks for a new number.
         noted := set_config('waljet.noted', '', true);
         RETURN NEW;
+    END IF;
+    -- A subscriber that receives the publisher's rows of waljet.commit_order must add none. Its own transaction ids would
+    -- collide with theirs, which stops the subscription.
+    IF current_setting('session_replication_role') = 'replica' THEN
+        IF EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'waljet.commit_order'::regclass) THEN RETURN NEW; END IF;
     END IF;
     FOR attempt IN 1..2 LOOP
         -- With this setting, the trigger of the outbox table skips the further rows.

@@ -13,9 +13,9 @@ from .process import environment
 from .programs import CLIENTS
 
 # The only release that can run beside today's, or be rolled back to.
-PREVIOUS = "0.7.0"
+PREVIOUS = "0.8.0"
 # An older release only writes data that today's release has to open.
-COMMITS = {"0.4.0": "0621d164", PREVIOUS: "f3deae93"}
+COMMITS = {"0.4.0": "0621d164", PREVIOUS: "7ac11810"}
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class Release:
 
 
 def built(version: str) -> Release:
-    """A variable such as WALJET_PROGRAM_0_7_0 can name the program."""
+    """A variable such as WALJET_PROGRAM_0_8_0 can name the program."""
     tree = _sources(version)
     if given := os.environ.get(f"WALJET_PROGRAM_{version.replace('.', '_')}"):
         return Release(Path(given).absolute(), tree / "clients")

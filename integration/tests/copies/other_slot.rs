@@ -99,14 +99,14 @@ async fn a_dump_of_the_previous_release_is_upgraded_only_after_an_answer() -> Re
     production.up().await?;
     production.relay()?.terminate(LIMIT)?;
     let outdate = "CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-        LANGUAGE sql AS $$ SELECT 9, '0.1.0' $$; ALTER TABLE waljet.journal DROP durable_consumers_at";
+        LANGUAGE sql AS $$ SELECT 10, '0.7.0' $$; ALTER TABLE waljet.covered_table DROP copy_began_at";
     sql_on(&production, outdate).await?;
     for answer in ["waljet copy --yes", "waljet repair --yes --is-original"] {
         let staging = rig(|options| options.postgres.fresh_initdb = true).await?;
         dump(&production, &staging)?;
         let mut terminal = Terminal::open(&staging)?;
         let refused = refusal(&terminal, "waljet init", "may-be-copy").await?;
-        let is_outdated = "(waljet.relay_version()).version = 9";
+        let is_outdated = "(waljet.relay_version()).version = 10";
         ensure!(holds(&staging.postgres.url(), is_outdated).await?);
         terminal.run(hint(&refused, answer)?)?;
         // For the original, it also reports the gap, which the second repair closes.

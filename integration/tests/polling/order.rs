@@ -103,3 +103,27 @@ async fn the_writers_of_a_relay_with_a_slot_draw_no_numbers() -> Result<()> {
     ensure!(triggers(&mut rig, "poll").await? == 1 && triggers(&mut rig, "wal").await? == 0);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_trigger_fails_no_commit_and_leaves_a_replicated_commit_order_alone() -> Result<()> {
+    let (mut publisher, mut subscriber) = (oldest().await?, newest().await?);
+    for rig in [&mut publisher, &mut subscriber] {
+        rig.set("postgres.source", "poll")?;
+        rig.init().await?;
+    }
+    sql_on(&publisher, "CREATE PUBLICATION copy FOR TABLE outbox, waljet.commit_order").await?;
+    let url = publisher.postgres.url();
+    let subscribe = format!("CREATE SUBSCRIPTION copy CONNECTION '{url}' PUBLICATION copy WITH (copy_data = false)");
+    sql_on(&subscriber, &subscribe).await?;
+    sql_on(&publisher, &format!("BEGIN; {}; SET TRANSACTION READ ONLY; COMMIT", events("1", 1, 1))).await?;
+    wait_for_count(&subscriber, "outbox", 1).await?;
+    wait_for_count(&subscriber, "waljet.commit_order", 1).await?;
+    publisher.start_relay()?;
+    has_versions(&publisher, 1).await?;
+
+    // A subscriber that is polled itself receives only the outbox.
+    sql_on(&publisher, "ALTER PUBLICATION copy DROP TABLE waljet.commit_order").await?;
+    sql_on(&subscriber, "ALTER SUBSCRIPTION copy REFRESH PUBLICATION").await?;
+    sql_on(&publisher, &events("1", 2, 2)).await?;
+    wait_for_count(&subscriber, "waljet.commit_order JOIN outbox USING (xid) WHERE payload->>'version' = '2'", 1).await
+}

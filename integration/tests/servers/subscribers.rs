@@ -108,9 +108,9 @@ async fn the_printed_commands_keep_a_subscriber_running_through_an_installation_
         wait_for("the order", LIMIT, arrived).await.with_context(|| rig.postgres.log())?;
 
         // Both sides go back to the relay's part of the previous release.
-        let older = "ALTER TABLE waljet.checkpoint DROP low_watermark;
+        let older = "ALTER TABLE waljet.covered_table DROP copy_began_at;
             CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-            LANGUAGE sql IMMUTABLE AS $$ SELECT 9, '0.6.0' $$";
+            LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.7.0' $$";
         sql_on(&rig, older).await?;
         subscriber.batch_execute(older).await?;
     }

@@ -215,7 +215,7 @@ fn plain_statements(block: &str) -> String {
     let (mut is_in_table, mut is_in_function, mut plain) = (false, false, Vec::new());
     for (line, code) in block.lines().map(|line| (line, line.trim())) {
         // The body of a function keeps its blanks.
-        if is_in_function || line.starts_with("CREATE FUNCTION ") {
+        if is_in_function || line.starts_with("CREATE FUNCTION ") || line.starts_with("CREATE OR REPLACE FUNCTION ") {
             is_in_function = line != "$body$;";
             plain.push(line);
         } else if is_in_table || code.starts_with("CREATE TABLE ") {
