@@ -230,11 +230,13 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
             }
         }
         let assumed = named_by_preset.into_iter().map(str::to_owned).filter(|name| !all.contains(name)).collect();
+        let earlier = columns.earlier.iter().map(|(_, earlier)| earlier).filter(|name| !name.is_empty());
         SourceTable {
             name: TableName::new(&table.schema, &table.name),
             columns: all.into(),
             assumed,
             further: columns.further.iter().chain(&columns.optional_in_templates).cloned().collect(),
+            earlier: earlier.cloned().collect(),
             plain_ids: outbox.event_ids(table) == EventIds::Plain,
         }
     };

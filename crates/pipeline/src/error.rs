@@ -159,8 +159,8 @@ pub const CODES: &[(Code, &str)] = &[
         "A transaction inserted an outbox row and [updated it](messages.md#rows-that-their-transaction-updates) after \
          the relay had passed the event on, because the transaction was very large or had altered the table. The \
          stream has the inserted values, and the dead letter has the committed ones. It has only the id if PostgreSQL \
-         did not repeat a large value. If the update has changed the event, publish the committed row with \
-         `waljet replay --id ID --yes`. Then discard the dead letter.",
+         did not repeat a large value. Publish the committed row with `waljet replay --id ID --yes`, and then discard \
+         the dead letter.",
     ),
     (
         ROW_UNREADABLE,

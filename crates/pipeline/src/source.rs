@@ -173,7 +173,7 @@ pub enum SourceChange {
         /// The table.
         table: Oid,
     },
-    /// A changed row whose `Insert` in the same transaction was already returned with earlier values.
+    /// A changed row whose `Insert` in the same transaction was already returned with other values for its message.
     LateUpdate {
         /// The table.
         table: Oid,

@@ -176,6 +176,11 @@ pub enum Unread {
     TooMany,
     /// It is new, and the role may not read it.
     Unreadable,
+    /// It is new, and row-level security applies to the role.
+    Hidden {
+        /// Whether the role has the privileges to read it.
+        is_granted: bool,
+    },
     /// It is new, and another session's lock keeps its rows from being examined.
     Locked,
     /// It is new, and has rows that an operator has to decide on.
@@ -268,6 +273,8 @@ pub struct SourceTable {
     pub assumed: Arc<[String]>,
     /// Other columns that are read if they exist.
     pub further: Arc<[String]>,
+    /// The names that these columns have in older rows of the WAL.
+    pub earlier: Arc<[String]>,
     /// Whether the ids of the rows are the event ids, without a prefix for the table.
     pub plain_ids: bool,
 }

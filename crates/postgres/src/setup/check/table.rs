@@ -155,7 +155,7 @@ fn columns(
     (table, state): (&SourceTable, &Membership),
     rows: &[SimpleQueryRow],
 ) -> Result<Vec<Check>, Fault> {
-    let SourceTable { name: table, columns: wanted, assumed, further, plain_ids } = table;
+    let SourceTable { name: table, columns: wanted, assumed, further, earlier: _, plain_ids } = table;
     let find = |column: &String| rows.iter().find(|row| text(row, "name") == column);
     if let Some(fault) = missing_column_fault(table, wanted, rows) {
         return Err(fault);

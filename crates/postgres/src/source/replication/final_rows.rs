@@ -9,7 +9,7 @@
 //! the table has a column from a sequence.
 //!
 //! A transaction that exceeds [`WHOLE`] is released while it is read, except for its [`TAIL`]. An update of a row that
-//! was already released becomes a [`SourceChange::LateUpdate`].
+//! was already released becomes a [`SourceChange::LateUpdate`] if it changes a column that the message uses.
 //!
 //! The outcome must depend only on the WAL. If a relay held more after a restart, it would skip an event as stored
 //! whose earlier values the stream has, and nobody would learn of them. So the limits are constants, and count neither
@@ -164,7 +164,7 @@ impl FinalRows {
             let before = key.before(update);
             if let Some(number) = self.take_from_index(table, &key, before) {
                 self.apply(number, &key, &update.new);
-            } else if self.open.released.may_contain(&key, [before, &update.new], self.open.xid) {
+            } else if !self.open.released.is_empty() && self.open.released.is_changed_by(&key, update, self.open.xid) {
                 let whole = if let Some(OldTuple::Full(old)) = &update.old { old } else { &update.new };
                 change = SourceChange::LateUpdate { table, row: completed(&update.new, whole) };
             } else if !key.is_same(before, &update.new) {

@@ -36,6 +36,8 @@ pub(crate) struct Relations {
     at: Lsn,
     tables: Vec<OutboxRelation>,
     patterns: Vec<TableName>,
+    /// For each pattern, what is known of a matching table that only the WAL still has.
+    former_matches: Vec<OutboxRelation>,
     /// The tables that match a pattern now.
     matching: HashSet<Oid>,
     /// The names of the tables that the relay leaves out, and the OIDs of those that match a pattern.
@@ -51,6 +53,8 @@ struct OutboxRelation {
     serial: Option<String>,
     /// The configured column with the event id.
     id: String,
+    /// The configured columns that messages are made of.
+    mapped: Vec<String>,
     /// `None` if the table does not exist.
     oid: Option<Oid>,
     /// Whether only the WAL still has the table. A later table with its name is another one.
@@ -67,7 +71,12 @@ struct OutboxRelation {
 
 impl OutboxRelation {
     fn named(table: &SourceTable) -> Self {
-        Self { name: table.name.to_string(), id: table.columns.first().cloned().unwrap_or_default(), ..Self::default() }
+        Self {
+            name: table.name.to_string(),
+            id: table.id().to_owned(),
+            mapped: table.mapped().chain(&*table.earlier).cloned().collect(),
+            ..Self::default()
+        }
     }
 }
 
@@ -149,6 +158,7 @@ impl Relations {
             at,
             tables,
             patterns: options.patterns.all.iter().map(|pattern| pattern.table.name.clone()).collect(),
+            former_matches: options.patterns.all.iter().map(|pattern| OutboxRelation::named(&pattern.table)).collect(),
             matching: patterns::find_for(control, options).await?.into_iter().map(|(_, oid)| oid).collect(),
             unread: (names, oids),
         })
@@ -206,11 +216,16 @@ impl Relations {
 
     /// Returns what identifies the rows of a relation with this layout; `None` unless it belongs to an outbox table.
     pub(crate) fn row_key(&self, relation: &Relation, layout: &TableLayout) -> Option<RowKey> {
-        let table = self.tables.iter().find(|table| layout.outbox.as_ref() == Some(&table.name))?;
-        let find = |name: &String| {
-            layout.columns.iter().position(|column| column.name == *name || column.now.as_ref() == Some(name))
-        };
-        let key = RowKey::new(relation, find(&table.id), table.moves != Moves::Never);
+        let outbox = layout.outbox.as_ref()?;
+        let table = self.tables.iter().find(|table| table.name == *outbox).or_else(|| {
+            let text = String::from_utf8_lossy;
+            let name = TableName::new(text(relation.schema_name()), text(&relation.name));
+            self.former_matches.get(self.patterns.iter().position(|pattern| pattern.matches(&name))?)
+        })?;
+        let has_name = |column: &ColumnLayout, name: &String| column.name == *name || column.now.as_ref() == Some(name);
+        let find = |name: &String| layout.columns.iter().position(|column| has_name(column, name));
+        let is_used = |index: usize| table.mapped.iter().any(|name| has_name(&layout.columns[index], name));
+        let key = RowKey::new(relation, find(&table.id), table.moves != Moves::Never, is_used);
         Some(key.with_serial(find(&table.id).zip(table.serial.as_ref().and_then(find))))
     }
 

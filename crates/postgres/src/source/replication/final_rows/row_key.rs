@@ -12,7 +12,7 @@ const XID8: Oid = Oid(5069);
 pub(crate) struct RowKey {
     table: Oid,
     /// The names and types of all columns. Two keys are equal only if the rows have the same layout.
-    layout: Vec<(Vec<u8>, Oid)>,
+    layout: Vec<RowColumn>,
     columns: Vec<usize>,
     /// The column that probably has the transaction that wrote the row.
     xid: Option<usize>,
@@ -20,9 +20,35 @@ pub(crate) struct RowKey {
     serial: Option<(usize, usize)>,
 }
 
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct RowColumn {
+    pub(super) name: Vec<u8>,
+    type_oid: Oid,
+    /// Whether the message of a row depends on it.
+    is_used: bool,
+}
+
+impl RowColumn {
+    /// Returns whether PostgreSQL never stores this value out of line, however large the rest of its row is.
+    pub(super) fn is_always_inline(&self, value: &[u8]) -> bool {
+        match self.type_oid.0 {
+            // The integers, `timestamp`, `timestamptz` and `uuid` have a fixed length.
+            20 | 21 | 23 | 1114 | 1184 | 2950 => true,
+            // With its header, such a `text` or `varchar` is no larger than the aligned pointer that would replace it.
+            25 | 1043 => value.len() <= 20,
+            _ => false,
+        }
+    }
+}
+
 impl RowKey {
-    /// `id` is the index of the column with the event id.
-    pub(crate) fn new(relation: &Relation, id: Option<usize>, is_partitioned: bool) -> Self {
+    /// `id` is the index of the column with the event id. `is_used` says whether messages use the column with an index.
+    pub(crate) fn new(
+        relation: &Relation,
+        id: Option<usize>,
+        is_partitioned: bool,
+        is_used: impl Fn(usize) -> bool,
+    ) -> Self {
         let all = relation.columns.iter().enumerate();
         let mut columns: Vec<usize> = all.filter(|(_, column)| column.key).map(|(index, _)| index).collect();
         // The server describes the partitioned table, but each partition has a replica identity of its own. Only a
@@ -31,8 +57,12 @@ impl RowKey {
             columns = id.into_iter().collect();
         }
         let xid = relation.columns.iter().position(|column| column.type_oid == XID8);
-        let layout = relation.columns.iter().map(|column| (column.name.to_vec(), column.type_oid)).collect();
-        Self { table: relation.oid, layout, columns, xid, serial: None }
+        let layout = relation.columns.iter().enumerate().map(|(index, column)| RowColumn {
+            name: column.name.to_vec(),
+            type_oid: column.type_oid,
+            is_used: is_used(index),
+        });
+        Self { table: relation.oid, layout: layout.collect(), columns, xid, serial: None }
     }
 
     /// Sets the columns with the event id and with a value from a sequence.
@@ -78,6 +108,11 @@ impl RowKey {
     pub(super) fn is_written_by(&self, row: &Tuple, xid: u32) -> bool {
         let written = || std::str::from_utf8(row.get(self.xid?)?.as_text()?).ok()?.parse::<u64>().ok();
         written().is_some_and(|written| written & u64::from(u32::MAX) == u64::from(xid))
+    }
+
+    /// Returns the values that the row's message depends on.
+    pub(super) fn used_values<'a>(&'a self, row: &'a Tuple) -> impl Iterator<Item = (&'a RowColumn, ColumnValue<'a>)> {
+        self.layout.iter().zip(row.iter()).filter(|(column, _)| column.is_used)
     }
 
     fn values<'a>(&'a self, row: &'a Tuple) -> impl Iterator<Item = Option<&'a [u8]>> {

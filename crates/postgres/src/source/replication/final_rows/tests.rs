@@ -5,6 +5,8 @@ use super::*;
 
 const OUTBOX: Oid = Oid(1);
 const OTHER: Oid = Oid(2);
+/// The column that no message uses.
+const UNUSED: usize = 3;
 const XID: &str = "4294967303";
 
 /// Transaction 7, on a table with a key, a payload, and optionally the transaction.
@@ -23,7 +25,7 @@ fn key(identity: ReplicaIdentity, types: &[u32]) -> RowKey {
     };
     let columns = types.iter().enumerate().map(column).collect();
     let relation = Relation { oid: OUTBOX, schema: "s".into(), name: "t".into(), replica_identity: identity, columns };
-    RowKey::new(&relation, Some(0), false)
+    RowKey::new(&relation, Some(0), false, |index| index != UNUSED)
 }
 
 /// `-` is a value that is stored out of line and has not changed.
@@ -147,7 +149,74 @@ fn neither_large_rows_nor_many_other_changes_are_held_without_limit() {
         transaction.update("older,1");
     }
     assert!(transaction.rows.queue.is_empty() && transaction.rows.open.index.is_empty());
-    assert!(transaction.update("a,-").commit().ends_with(" late:a,-"));
+    assert!(transaction.update("a,-").update("b,2").commit().ends_with(" U late:b,2"));
+}
+
+/// Begins a transaction on a table with a key, a text, a `jsonb` value and an unused column, and releases its `rows`.
+fn with_released(identity: ReplicaIdentity, rows: &[&str]) -> Transaction {
+    let mut transaction = Transaction::begin(key(identity, &[25, 25, 3802, 25]));
+    for row in rows {
+        transaction.insert(row);
+    }
+    // This releases them, and stands for a migration that adds a column.
+    transaction.rows.describe(OUTBOX, Some(key(identity, &[25, 25, 3802, 25, 25])));
+    transaction.take(None);
+    transaction.out.clear();
+    transaction
+}
+
+#[test]
+fn an_update_of_a_released_row_is_late_only_if_it_changes_the_message() {
+    let long = "x".repeat(21);
+    for (inserted, updated, is_late) in [
+        ("a,t,1,0", "a,t,1,9", false),
+        ("a,t,1,0", "a,t,-,9", false),
+        ("a,LONG,1,0", "a,-,1,9", false),
+        ("a,LONG,1,0", "a,-,-,-", false),
+        ("a,t,1,0", "older,u,2,9", false),
+        ("a,t,1,0", "a,u,1,0", true),
+        ("a,t,1,0", "a,u,-,0", true),
+        ("a,t,1,0", "a,t,2,0", true),
+        ("a,t,1,0", "a,LONG,1,0", true),
+        ("a,LONG,1,0", "a,-,2,0", true),
+        ("a,LONG,1,0", "a,LONGer,-,0", true),
+        ("a,LONG,1,0", "a,t,1,0", true),
+    ] {
+        let [inserted, updated] = [inserted, updated].map(|row| row.replace("LONG", &long));
+        let out = with_released(ReplicaIdentity::Default, &["y,t,1,0", &inserted, "z,t,1,0"]).update(&updated).commit();
+        assert_eq!(out, if is_late { format!("late:{updated}") } else { "U".to_owned() }, "{inserted}");
+    }
+}
+
+#[test]
+fn a_released_row_is_followed_through_changes_of_its_replica_identity() {
+    let whole = |row| Some(OldTuple::Full(tuple(row)));
+    let mut twins = Transaction::begin(key(ReplicaIdentity::Full, &[25, 25, 3802, 25]));
+    for _ in 0..=WHOLE.rows {
+        twins.insert("a,t,1,0");
+    }
+    for _ in 0..=WHOLE.rows {
+        twins.update_from(whole("a,t,1,0"), "a,t,-,1");
+    }
+    let out = twins.update_from(whole("a,t,1,1"), "a,u,-,1").commit();
+    assert!(out.ends_with(" U late:a,u,1,1") && out.matches("late").count() == 1);
+
+    let old = |key| Some(OldTuple::Key(tuple(key)));
+    let mut transaction = with_released(ReplicaIdentity::Default, &["a,t,1,0", "b,t,1,0"]);
+    transaction.update_from(old("older"), "a,u,2,0").update("a,v,2,0").update_from(old("b"), "c,t,1,0");
+    assert_eq!(transaction.commit(), "U U late:c,t,1,0");
+}
+
+#[test]
+fn every_update_beyond_the_compared_rows_is_late() {
+    let (key, mut rows) = (key(ReplicaIdentity::Default, &[25]), ReleasedRows::default());
+    let [first, filler, last] = ["first", "filler", "last"].map(tuple);
+    rows.add(&key, &first, 7);
+    rows.skip_to(released::MAX_COMPARED - 1);
+    rows.add(&key, &filler, 7);
+    rows.add(&key, &last, 7);
+    let is_late = |new| rows.is_changed_by(&key, &Update { relation: OUTBOX, old: None, new }, 7);
+    assert_eq!([first, filler, last, tuple("older")].map(is_late), [false, false, true, false]);
 }
 
 #[test]
