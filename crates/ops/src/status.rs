@@ -257,16 +257,18 @@ pub(crate) fn serial_mode_hint(relay: &RelayOptions, running: &RunningRelay) -> 
     })
 }
 
-/// Finds inactive slots, and rows that the slot does not send. An unreachable database is reported separately.
+/// Finds inactive slots, rows that the slot does not send, and updates that the publication makes fail.
+/// An unreachable database is reported separately.
 async fn problems_of_slot(relay: &RelayOptions) -> Vec<Problem> {
     let Ok(Ok(risks)) = timeout(ALL_HOSTS_TIMEOUT, risks::read(&relay.source)).await else { return Vec::new() };
     let problem = |check: Check| {
+        let state = if check.name == risks::REPLICA_IDENTITY { "updates fail" } else { "not read" };
         let (condition, what, hint) = match check.finding {
             Finding::Good(_) => return None,
             Finding::Warning { message, .. } => (Condition::Attention, message, check.advice),
             Finding::Fault(fault) => (Condition::Stuck, fault.message, fault.advice),
         };
-        Some(Problem { hint, ..Problem::new(SystemPart::Outbox, "", condition, "not read", what) })
+        Some(Problem { hint, ..Problem::new(SystemPart::Outbox, "", condition, state, what) })
     };
     risks.problems.into_iter().chain(risks.left_over).filter_map(problem).collect()
 }

@@ -80,7 +80,7 @@ pub use setup::held_back::WalHolder;
 pub use setup::install::{
     SCHEMA_CHECK, StepOutcome, StepResult, outdated_parts, owner_below_superuser, ownership_warning, upgrade_part,
 };
-pub use setup::matching_tables::set_up_new_tables;
+pub use setup::matching_tables::{obstacles_of_new_tables, set_up_new_tables};
 pub use setup::message_limit::note_message_limit;
 pub use setup::polling::conditions::TENANT_DELETING;
 pub use setup::polling::{give_up_deleting, polling_faults};

@@ -17,7 +17,7 @@ pub(crate) mod polling;
 pub mod presence;
 pub mod provision;
 pub mod publication;
-mod published_updates;
+pub(crate) mod published_updates;
 pub mod risks;
 pub mod slot;
 pub(crate) mod slot_order;

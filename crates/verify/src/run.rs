@@ -19,6 +19,7 @@ use waljet_jetstream::{Client, Expiry, StreamMessage, expiry, open_stream, read_
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{CloudEventMode, CommitTimes};
 use waljet_postgres::error::POLL_SEQUENCE;
+use waljet_postgres::installation::coverage::{has_unrecorded_loss, lost_tables};
 use waljet_postgres::{
     OutboxScan, RowTime, ScanOptions, end_of_wal, last_position, polling_faults, presence, server_time, switch_points,
 };
@@ -96,6 +97,14 @@ async fn read_and_compare(
     report.tables = config.tables().map(|(_, name)| name.to_string()).collect();
     if let Some(fault) = waljet_relay::coverage::first_waiting(config, &config.source.changes) {
         report.doubts.push(waljet_fault::hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
+    }
+    if config.polls() && waljet_relay::coverage::applies(config) && matches!(against, Against::Own) {
+        if Box::pin(has_unrecorded_loss(&config.source)).await? {
+            report.doubts.push("a table was dropped with rows that may not have been published".into());
+        }
+        for fault in Box::pin(lost_tables(&config.source)).await? {
+            report.doubts.push(waljet_fault::hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
+        }
     }
     report.schemas = schemas.as_ref().map(|_| SchemaCounts::default());
     report.since = options.since;

@@ -79,9 +79,107 @@ async fn the_slot_keeps_the_events_of_a_new_table_whose_rows_are_gone() -> Resul
         INSERT INTO t_late.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('t_late', '1', 'e', '1');
         DELETE FROM t_late.outbox";
     sql_on(&rig, at_once).await?;
-    has(&rig, &[("t_dropped", &[1, 2]), ("t_emptied", &[1, 2]), ("t_late", &[1])]).await?;
-    // A later table may have no replica identity.
-    until_true(&rig, "SELECT NOT pubupdate FROM pg_publication").await
+    has(&rig, &[("t_dropped", &[1, 2]), ("t_emptied", &[1, 2]), ("t_late", &[1])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenants_event_has_its_committed_values_until_a_tenant_lacks_a_replica_identity() -> Result<()> {
+    let save_twice = |tenant: &str| {
+        format!(
+            "INSERT INTO {tenant}.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('{tenant}', '1', 'e', '0');
+             UPDATE {tenant}.outbox SET payload = '1';"
+        )
+    };
+    for command in ["run", "serve"] {
+        let mut rig = without_tenants("wal").await?;
+        admit(&rig, "t_a").await?;
+        // No relay ever finds this table in the catalog.
+        create(&rig, "t_gone").await?;
+        publish(&rig, "t_gone").await?;
+        sql_on(&rig, &(save_twice("t_a") + &save_twice("t_gone") + "DROP SCHEMA t_gone CASCADE")).await?;
+        rig.start_relay_with(&[command])?;
+        has(&rig, &[("t_a", &[1]), ("t_gone", &[1])]).await?;
+
+        let keyless = "CREATE SCHEMA t_b; CREATE TABLE t_b.outbox (LIKE outbox INCLUDING ALL EXCLUDING INDEXES)";
+        sql_on(&rig, keyless).await?;
+        if command == "run" {
+            succeeds(&rig, &["init"]).await?;
+        }
+        status_says(&rig, 0, "").await?;
+        sql_on(&rig, &save_twice("t_b")).await?;
+        has(&rig, &[("t_a", &[1]), ("t_gone", &[1]), ("t_b", &[0])]).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_waits_is_a_warning_with_the_statement_that_releases_it() -> Result<()> {
+    for source in SOURCES {
+        let mut rig = without_tenants(source).await?;
+        let owner = rig.postgres.url();
+        sql_on(&rig, "CREATE ROLE relay LOGIN REPLICATION").await?;
+        for tenant in ["t_a", "t_hidden", "t_unlogged"] {
+            create(&rig, tenant).await?;
+        }
+        let migration =
+            "ALTER TABLE t_hidden.outbox ENABLE ROW LEVEL SECURITY; ALTER TABLE t_unlogged.outbox SET UNLOGGED";
+        sql_on(&rig, migration).await?;
+        let init = async |rig: &mut Rig| {
+            rig.set("postgres.url", &owner)?;
+            let output = run_cli(rig, &["init", "--grant-to", "relay"]).await?;
+            ensure!(output.code == 0, "{source}: {}{}", output.out, output.err);
+            rig.set("postgres.url", &owner.replace("//postgres", "//relay"))?;
+            Ok(output.out + &output.err)
+        };
+        let remedies = ["ALTER ROLE \"relay\" BYPASSRLS;", "ALTER TABLE \"t_unlogged\".\"outbox\" SET LOGGED;"];
+        let printed = init(&mut rig).await?;
+        ensure!(remedies.iter().all(|remedy| printed.contains(remedy)), "{printed}");
+        start(&mut rig).await?;
+        write(&rig, "t_hidden", &[1]).await?;
+        write(&rig, "t_a", &[1]).await?;
+        has(&rig, &[("t_a", &[1])]).await?;
+        status_says(&rig, 3, remedies[0]).await?;
+        ensure!(succeeds(&rig, &["check"]).await?.contains(remedies[0]));
+        sql_on(&rig, &remedies.concat()).await?;
+        has(&rig, &[("t_a", &[1]), ("t_hidden", &[1])]).await?;
+        init(&mut rig).await?;
+        status_says(&rig, 0, "").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_and_verify_fail_after_a_polled_table_was_dropped_with_unread_rows() -> Result<()> {
+    let mut rig = without_tenants("poll").await?;
+    admit(&rig, "t_a").await?;
+    admit(&rig, "t_b").await?;
+    start(&mut rig).await?;
+    write(&rig, "t_a", &[1]).await?;
+    write(&rig, "t_b", &[1]).await?;
+    succeeds(&rig, &["wait"]).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    write(&rig, "t_b", &[2]).await?;
+    sql_on(&rig, "DROP SCHEMA t_b CASCADE").await?;
+    // Before and after a relay has noticed.
+    for timeout in ["1s", "30s"] {
+        for command in [&["wait", "--timeout", timeout][..], &["verify"]] {
+            let output = run_cli(&rig, command).await?;
+            ensure!(
+                output.code == 3 && output.out.contains("was dropped with rows"),
+                "{command:?}: {}{}",
+                output.out,
+                output.err
+            );
+        }
+        if timeout == "1s" {
+            start(&mut rig).await?;
+        }
+    }
+    let printed = run_cli(&rig, &["wait"]).await?.out;
+    let statement = printed.find("DELETE FROM").and_then(|at| printed[at..].split_once(';'));
+    sql_on(&rig, statement.context("a statement")?.0).await?;
+    succeeds(&rig, &["wait"]).await?;
+    succeeds(&rig, &["verify"]).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

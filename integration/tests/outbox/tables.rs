@@ -185,7 +185,10 @@ async fn added_tables_wait_for_their_answer(source: &str) -> Result<()> {
         restart(&mut rig).await?;
         status_says(&rig, 3, &format!("the events of table {tenant}.outbox wait")).await?;
         if !rig.polls() {
-            fails(&rig, &["init"], 1, "publication-table").await?.fix(&rig).await?;
+            let init = run_cli(&rig, &["init"]).await?;
+            let statement = init.err.find("ALTER PUBLICATION").filter(|_| init.code == 0);
+            let statement = statement.and_then(|at| init.err[at..].lines().next());
+            sql_on(&rig, statement.with_context(|| init.err.clone())?).await?;
         }
         fails(&rig, &["init"], 2, "existing-rows")
             .await?
@@ -354,9 +357,12 @@ async fn a_backfill_of_an_added_table_skips_the_events_that_are_published() -> R
         let mut rig = with_tenants(source, &["a"]).await?;
         write(&rig, "a", &[1, 2]).await?;
         has(&rig, &[("a", &[1, 2])]).await?;
+        // Without a record of its name, the dropped table would count as replaced by the one in its place.
+        until_true(&rig, "SELECT count(*) = 2 FROM waljet.covered_table").await?;
         rig.relay()?.terminate(LIMIT)?;
         let rename = "ALTER SCHEMA a RENAME TO b; CREATE TABLE b.moved (LIKE b.outbox INCLUDING ALL);
             INSERT INTO b.moved OVERRIDING SYSTEM VALUE SELECT * FROM b.outbox; DROP TABLE b.outbox;
+            ALTER TABLE b.moved ALTER seq RESTART 3;
             ALTER TABLE b.moved RENAME TO outbox; ALTER PUBLICATION waljet ADD TABLE b.outbox";
         sql_on(&rig, if source == "wal" { rename } else { rename.split("; ALTER PUBLICATION").next().unwrap() })
             .await?;

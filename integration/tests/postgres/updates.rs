@@ -138,17 +138,21 @@ async fn a_live_message_has_the_same_bytes_as_its_replay_whatever_its_transactio
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_is_updated_after_its_event_has_left_becomes_a_dead_letter_also_after_a_restart() -> Result<()> {
+async fn only_a_row_whose_message_changes_after_it_has_left_becomes_a_dead_letter_also_after_a_restart() -> Result<()> {
     const EVENTS: u64 = 6_000;
     let mut rig = newest().await?;
     rig.set_raw("route.rules", "[{ aggregate_type = 'noise', drop = true }]")?;
+    rig.init().await?;
+    sql_on(&rig, "ALTER TABLE outbox ADD import_id int").await?;
     rig.up().await?;
     // The relay is killed while the stream has only the beginning of the transaction.
     crate::catch_up::room_for(&rig, Some(100)).await?;
     let sql = format!(
-        "{INSERT} SELECT CASE n WHEN 0 THEN 'noise' ELSE 'order' END, n, 'made', '0' FROM generate_series(0, {EVENTS}) n;
+        "{INSERT} SELECT CASE n WHEN 0 THEN 'noise' ELSE 'order' END, n, 'made', CASE n WHEN 2 THEN {LONG} ELSE '0' END
+             FROM generate_series(0, {EVENTS}) n;
          UPDATE outbox SET payload = '1' WHERE aggregate_id IN ('0', '1', '{EVENTS}');
-         UPDATE outbox SET payload = '2' WHERE aggregate_id = '1'"
+         UPDATE outbox SET payload = '2' WHERE aggregate_id = '1';
+         UPDATE outbox SET import_id = 1"
     );
     sql_on(&rig, &sql).await?;
     stored(&rig, 100).await?;
@@ -232,6 +236,9 @@ async fn init_follows_the_replica_identity_in_its_own_publication_without_a_catc
     // This layout has no sequence column, so the relay would stop if the publication seemed to have skipped rows.
     rig.set("outbox.preset", "debezium")?;
     sql_on(&rig, &format!("CREATE TABLE outbox (id uuid DEFAULT gen_random_uuid(), {DEBEZIUM})")).await?;
+    // This keeps the relay from taking the lock by which `init` tells it from an older one.
+    let older = connect(&rig.postgres.url()).await?;
+    older.batch_execute(&format!("SELECT pg_advisory_lock({}, 0)", i32::from_be_bytes(*b"wjup"))).await?;
     rig.up().await?;
     sql_on(&rig, &format!("INSERT INTO outbox (payload) VALUES ('first'); {ADD_KEY}")).await?;
     stored(&rig, 1).await?;
@@ -239,24 +246,48 @@ async fn init_follows_the_replica_identity_in_its_own_publication_without_a_catc
         let output = run_cli(&rig, &[command]).await?;
         ensure!(output.code == 0 && (output.out + &output.err).contains("does not publish updates"), "{command}");
     }
-    ensure!(!sends_updates(&rig).await?, "the publication of a running relay was changed");
+    ensure!(!sends_updates(&rig).await?, "the publication of an older relay was changed");
+    drop(older);
 
-    rig.relay()?.terminate(LIMIT)?;
-    slot_free(&rig).await?;
-    rig.init().await?;
-    sql_on(&rig, &format!("INSERT INTO outbox (payload) VALUES ('draft'); {UPDATE}")).await?;
-    rig.start_relay()?;
-    stored(&rig, 2).await?;
-    ensure!(messages(&rig).await?[1].payload == "final");
-    rig.relay()?.terminate(LIMIT)?;
+    let mut events = 1;
+    let mut write = async |rig: &Rig, expected: &str| {
+        sql_on(rig, &format!("INSERT INTO outbox (payload) VALUES ('draft'); {UPDATE}")).await?;
+        events += 1;
+        stored(rig, events).await?;
+        ensure!(messages(rig).await?.pop().context("a message")?.payload == expected);
+        succeeds(rig, &["wait"]).await.map(drop)
+    };
+    let restart = async |rig: &mut Rig, with_init: bool| {
+        rig.relay()?.terminate(LIMIT)?;
+        slot_free(rig).await?;
+        if with_init {
+            rig.init().await?;
+        }
+        rig.start_relay()?;
+        rig.ready().await
+    };
+    restart(&mut rig, true).await?;
+    write(&rig, "final").await?;
 
-    sql_on(&rig, "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey").await?;
-    rig.init().await?;
-    sql_on(&rig, UPDATE).await?;
+    // In both directions while the relay runs.
+    for (migration, expected) in [("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey", "draft"), (ADD_KEY, "final")] {
+        sql_on(&rig, migration).await?;
+        rig.init().await?;
+        write(&rig, expected).await?;
+    }
+    // Without a relay, `init` restores the comment that the previous release knows.
+    for with_init in [false, true] {
+        restart(&mut rig, with_init).await?;
+        write(&rig, "final").await?;
+        until_true(&rig, &format!("SELECT (obj_description(oid) NOT LIKE '%;%') = {with_init} FROM pg_publication"))
+            .await?;
+    }
+    ensure!(!rig.log().contains("publication-changed"), "{}", rig.log());
+    rig.relay()?.terminate(LIMIT)?;
 
     // The hint for another table without a key keeps its updates working, and `init` respects that decision.
     slot_free(&rig).await?;
-    sql_on(&rig, &format!("{ADD_KEY}; CREATE TABLE second (LIKE outbox)")).await?;
+    sql_on(&rig, "CREATE TABLE second (LIKE outbox)").await?;
     rig.init().await?;
     ensure!(sends_updates(&rig).await?);
     rig.set("outbox.table", "second")?;
@@ -265,5 +296,80 @@ async fn init_follows_the_replica_identity_in_its_own_publication_without_a_catc
     rig.set("outbox.table", "outbox")?;
     rig.init().await?;
     ensure!(!sends_updates(&rig).await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_change_of_the_publication_is_a_gap_also_after_init_has_added_updates() -> Result<()> {
+    let mut rig = newest().await?;
+    sql_on(&rig, &(succeeds(&rig, &["schema", "outbox"]).await? + "ALTER TABLE outbox REPLICA IDENTITY NOTHING"))
+        .await?;
+    rig.up().await?;
+    sql_on(&rig, "ALTER TABLE outbox REPLICA IDENTITY DEFAULT").await?;
+    rig.init().await?;
+    ensure!(sends_updates(&rig).await?);
+    let skipped = format!(
+        "ALTER PUBLICATION waljet SET (publish = 'update'); {INSERT} VALUES ('order', '1', 'made', '1');
+         ALTER PUBLICATION waljet SET (publish = 'insert, update')"
+    );
+    sql_on(&rig, &skipped).await?;
+    stored(&rig, 1).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_reports_each_table_whose_update_fails_and_both_remedies_work() -> Result<()> {
+    const NO_KEY: &str = "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey";
+    const FULL: &str = "ALTER TABLE outbox REPLICA IDENTITY FULL";
+    const GENERATED: &str = "ALTER TABLE outbox ADD g int GENERATED ALWAYS AS (1) STORED";
+    const REPLACE: &str = "ALTER TABLE outbox RENAME TO old; CREATE TABLE outbox (LIKE old INCLUDING DEFAULTS)";
+    const ADD: &str = "ALTER PUBLICATION waljet ADD TABLE outbox";
+    const SET: &str = "ALTER PUBLICATION waljet SET TABLE outbox";
+    const COLUMNS: &str = "aggregatetype, aggregateid, type, payload";
+    let mut rig = newest().await?;
+    rig.set("outbox.preset", "debezium")?;
+    for migration in [
+        NO_KEY.to_owned(),
+        format!("{NO_KEY}; {FULL}"),
+        "CREATE UNIQUE INDEX u ON outbox (id); ALTER TABLE outbox REPLICA IDENTITY USING INDEX u; DROP INDEX u".into(),
+        format!("{REPLACE}; {ADD}"),
+        format!("{REPLACE} PARTITION BY LIST (type); CREATE TABLE rest PARTITION OF outbox DEFAULT; {ADD}"),
+        GENERATED.to_owned(),
+        format!("{FULL}; {GENERATED}"),
+        format!("{SET} WHERE (type <> 'x')"),
+        format!("{SET} WHERE (id IS NOT NULL)"),
+        format!("{SET} (id, {COLUMNS})"),
+        format!("{FULL}; {SET} (id, {COLUMNS})"),
+    ] {
+        let reset = format!(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots; DROP PUBLICATION IF EXISTS waljet;
+             DROP TABLE IF EXISTS outbox, old; CREATE TABLE outbox (id uuid PRIMARY KEY, {DEBEZIUM})"
+        );
+        sql_on(&rig, &reset).await?;
+        rig.init().await?;
+        sql_on(&rig, &migration).await?;
+        let update = async || {
+            sql_on(
+                &rig,
+                "INSERT INTO outbox VALUES (gen_random_uuid()); UPDATE outbox SET payload = ''; DELETE FROM outbox",
+            )
+            .await
+        };
+        let status = run_cli(&rig, &["status"]).await?;
+        let is_reported = status.code == 3 && status.out.contains("rejects every UPDATE");
+        ensure!(update().await.is_err() == is_reported, "{migration}: {}", status.out);
+        if !is_reported {
+            continue;
+        }
+        ensure!(status.out.contains("waljet init"), "{}", status.out);
+        let statement = status.out.find("ALTER TABLE").and_then(|at| status.out[at..].split_once(';'));
+        let statement = statement.context("a statement")?.0;
+        if migration == NO_KEY {
+            ensure!(run_cli(&rig, &["check"]).await?.out.contains(statement));
+            rig.init().await?;
+        } else {
+            sql_on(&rig, statement).await?;
+        }
+        update().await.context(migration)?;
+    }
     Ok(())
 }

@@ -6,9 +6,9 @@
 use waljet_config::error::CONFIG_CONFLICT;
 use waljet_fault::{Fault, counted, hint};
 use waljet_job::{Exit, Failure, Job, halt};
-use waljet_postgres::installation::coverage::{Coverage, DeletedRows, reject_copies};
+use waljet_postgres::installation::coverage::{Coverage, DeletedRows, hidden_from, reject_copies};
 use waljet_postgres::installation::existing_rows;
-use waljet_postgres::{TableChanges, TableName, Unread};
+use waljet_postgres::{TableChanges, TableName, Unread, obstacles_of_new_tables};
 use waljet_relay::{RelayOptions, coverage, patterns, takeover};
 
 use super::{InitRequest, InitStep, StepReporter, condition};
@@ -27,6 +27,10 @@ pub struct AddedRows {
     is_command: bool,
     /// The rows that the tables have lost while they waited.
     deleted: Vec<Fault>,
+    /// The tables that this command cannot set up, and why.
+    obstacles: Vec<(TableName, Fault)>,
+    /// The relay's role, if it is not the connected one.
+    relay_role: Option<String>,
 }
 
 impl AddedRows {
@@ -42,11 +46,20 @@ impl AddedRows {
             }
             // The setup reports a database that it cannot use, and grants what the relay lacks.
             let read = if coverage::applies(relay) { Box::pin(Coverage::read(&relay.source)).await.ok() } else { None };
-            let Some(Coverage { changes, deleted, .. }) = read else { return Ok(None) };
+            let Some(Coverage { mut changes, deleted, .. }) = read else { return Ok(None) };
             // An operator who skips the existing rows gives up the deleted ones, too.
             let is_reported = request.is_command && !request.skip_existing;
             let deleted = deleted.iter().filter(|_| is_reported).map(DeletedRows::fault).collect();
-            let mut added = Self { has_answer: false, published: None, is_command: request.is_command, deleted };
+            let obstacles = obstacles_of_new_tables(&relay.source, &changes).await?;
+            let relay_role = request.roles.grant_to.clone().filter(|role| role != relay.source.connect.user());
+            let mut added = Self {
+                has_answer: false,
+                published: None,
+                is_command: request.is_command,
+                deleted,
+                obstacles,
+                relay_role,
+            };
             if !changes.pending.is_empty() || coverage::first_waiting(relay, &changes).is_some() {
                 added.has_answer = request.backfill || request.skip_existing;
                 if request.backfill {
@@ -54,26 +67,49 @@ impl AddedRows {
                 }
                 (request.backfill, request.skip_existing) = (false, false);
             }
-            *relay = coverage::without(
-                relay,
-                &changes,
-                &[Unread::Dropped, Unread::Unfit, Unread::Rejected, Unread::TooMany],
-            );
+            changes.unread.retain(|(table, why)| {
+                matches!(why, Unread::Dropped | Unread::Unfit | Unread::Rejected | Unread::TooMany)
+                    || added.obstacle(table).is_some()
+            });
+            *relay = coverage::narrowed(relay, changes);
             Ok(Some(added))
         })
+    }
+
+    fn obstacle(&self, table: &TableName) -> Option<&Fault> {
+        self.obstacles.iter().find(|(name, _)| name == table).map(|(_, fault)| fault)
+    }
+
+    /// Warns about each table that waits for something other than an answer. That is no failure, because a deployment
+    /// must go on for the sake of the other tables.
+    async fn warn_of_waiting(
+        &self,
+        relay: &RelayOptions,
+        changes: &TableChanges,
+        reporter: &dyn StepReporter,
+    ) -> Result<(), Fault> {
+        let warn =
+            |fault: &Fault| reporter.warn(&hint!("{}: {}", fault.summary(), fault.advice.clone().unwrap_or_default()));
+        for changes in [&relay.source.changes, changes] {
+            for ((table, _), (why, fault)) in changes.unread.iter().zip(coverage::faults(relay, changes)) {
+                if !takes_answer(why) && !matches!(why, Unread::Dropped | Unread::Locked) {
+                    warn(self.obstacle(table).unwrap_or(&fault));
+                }
+            }
+        }
+        if let Some(role) = &self.relay_role {
+            let new =
+                changes.pending.iter().map(|(table, _)| table).chain(changes.unread.iter().map(|(table, _)| table));
+            hidden_from(&relay.source, &Vec::from_iter(new), role).await?.iter().for_each(warn);
+        }
+        Ok(())
     }
 
     /// Records the answer once the tables are set up. Fails if a table still waits for one, or has lost rows.
     pub fn record<'a>(self, relay: &'a RelayOptions, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
         Box::pin(async move {
-            let left_out = coverage::faults(relay, &relay.source.changes).filter(|(why, _)| *why != Unread::Dropped);
-            for (_, fault) in left_out {
-                reporter.warn(&hint!("{}: {}", fault.summary(), fault.advice.unwrap_or_default()));
-            }
             let changes = coverage::update(relay).await?;
-            // An earlier answer can be replaced as long as the relay does not read the table.
-            let takes_answer =
-                |unread: Unread| matches!(unread, Unread::Undecided | Unread::Copied | Unread::Scheduled);
+            Box::pin(self.warn_of_waiting(relay, &changes, reporter)).await?;
             let is_asked =
                 |table: &TableName| changes.unread.iter().any(|(name, why)| name == table && takes_answer(*why));
             match only(relay, is_asked).filter(|_| self.has_answer) {
@@ -81,11 +117,7 @@ impl AddedRows {
                 None if self.has_answer && self.is_command => self.reject_late_answer(relay, &changes).await?,
                 None => {}
             }
-            let is_open = |unread: Unread| match unread {
-                Unread::Dropped | Unread::Scheduled | Unread::Locked => false,
-                Unread::Undecided | Unread::Copied => !self.has_answer,
-                _ => true,
-            };
+            let is_open = |unread: Unread| matches!(unread, Unread::Undecided | Unread::Copied) && !self.has_answer;
             let open = coverage::faults(relay, &changes).filter(|(unread, _)| is_open(*unread));
             let open: Vec<_> = open.map(|(_, fault)| fault).collect();
             if !open.is_empty() {
@@ -135,6 +167,11 @@ impl AddedRows {
             halt(CONFIG_CONFLICT, what).hint("omit the flag: the relay may be publishing these rows now")
         ]))
     }
+}
+
+/// An earlier answer can be replaced as long as the relay does not read the table.
+fn takes_answer(unread: Unread) -> bool {
+    matches!(unread, Unread::Undecided | Unread::Copied | Unread::Scheduled)
 }
 
 /// Returns the options for only some tables, or `None` if there is no such table.

@@ -14,6 +14,7 @@ use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState};
+use waljet_postgres::installation::coverage::{has_unrecorded_loss, lost_tables};
 use waljet_postgres::timers::Timers;
 use waljet_postgres::{PolledDatabase, SharedControlConnection, SqlSession, checkpoint_target, slot};
 use waljet_relay::checkpoint::RelayCheckpointStore;
@@ -21,7 +22,7 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::source::is_read;
 use waljet_relay::{CheckpointStore, RelayOptions, coverage};
 
-use super::report::Unfinished;
+use super::report::{Unfinished, UnfinishedState};
 use crate::dev_locks::HeldLocks;
 use crate::overview::SystemPart;
 use crate::streams::Streams;
@@ -129,6 +130,19 @@ impl<'a> RelayProgress<'a> {
             return waiting(if is_running { "it has not stored all events yet" } else { "no relay reads the outbox" });
         }
 
+        let mut unfinished = Vec::new();
+        if self.options.polls() && coverage::applies(self.options) {
+            if Box::pin(has_unrecorded_loss(&self.options.source)).await? {
+                return waiting("a table was dropped with rows that may not have been published");
+            }
+            let lost = |Fault { message, code, advice: hint, .. }| Unfinished {
+                state: UnfinishedState::Dead,
+                hint,
+                ..Unfinished::waiting(SystemPart::Outbox, "", format!("{message} [{code}]"))
+            };
+            unfinished.extend(Box::pin(lost_tables(&self.options.source)).await?.into_iter().map(lost));
+        }
+
         // Check the dead letters before reading the stream's end, because a retried one still extends the stream.
         let (mut dead, mut parked, mut retried) = (0, 0, 0);
         let count = |record: DeadLetterRecord| match record.letter.state {
@@ -150,7 +164,8 @@ impl<'a> RelayProgress<'a> {
         if checkpoint.and_then(|checkpoint| checkpoint.stream).is_some_and(|stored| stored.last_sequence > *end) {
             return waiting("the stream has lost messages, which are not stored again yet");
         }
-        Ok(Vec::from_iter((dead > 0).then(|| Unfinished::dead(SystemPart::Relay, "", (dead, parked), ""))))
+        unfinished.extend((dead > 0).then(|| Unfinished::dead(SystemPart::Relay, "", (dead, parked), "")));
+        Ok(unfinished)
     }
 
     /// Returns whether the relay has published all that precedes `mark`. Fails if it uses another source than

@@ -44,7 +44,7 @@ pub struct Unfinished {
 pub enum UnfinishedState {
     /// The events may still be processed.
     Waiting,
-    /// The events are dead letters, or wait behind one.
+    /// The events are dead letters, wait behind one, or were dropped with their table.
     Dead,
 }
 

@@ -38,17 +38,16 @@ use waljet_pipeline::error::OUTBOX_RENAMED;
 use waljet_pipeline::tables::NO_TABLES;
 
 pub use self::copies::reject_copies;
-pub use self::explain::explain;
+pub use self::explain::{explain, hidden_from};
 pub use self::identities::identities;
 use self::lost::NAME_WITH_OID;
-pub use self::lost::lost_tables;
+pub use self::lost::{has_unrecorded_loss, lost_tables};
 pub(crate) use self::lost::{log_lost, record_lost_sql};
 pub(crate) use self::records::TABLE;
 use self::records::{CONTEXT, COVERED, FORMER, PATTERN, PENDING, Record, Stored, WAITING, as_owner, mark_sql, upsert};
 pub use self::removed::{DeletedRows, dropped_too_early};
 pub use self::switch::reject_switch;
 use super::earlier_rows::Recording;
-use super::existing_rows::IS_READABLE;
 use super::patterns::{self, Candidate};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
@@ -65,7 +64,8 @@ use crate::sql::{array_literal, oid_array, quote_ident, quote_literal};
 #[derive(Clone, Copy)]
 struct Found {
     oid: u32,
-    is_readable: bool,
+    /// Why the role does not see all of its rows.
+    unreadable: Option<Unread>,
 }
 
 /// The result of comparing the configured tables with the covered ones.
@@ -258,7 +258,7 @@ impl Coverage {
                 (None, _) if state.fault(&source.publication, name).is_some() => Some(Unread::Unpublished),
                 (None, _) if state.columns_fault(&source.publication, table).is_some() => Some(Unread::Unpublished),
                 (Some(is_prepared), _) if state.table_fault(name).is_some() || !is_prepared => Some(Unread::Unprepared),
-                _ if !found.is_readable => Some(Unread::Unreadable),
+                _ if found.unreadable.is_some() => found.unreadable,
                 (None, Some(decision)) if decision.is_early => Some(Unread::Scheduled),
                 (_, Some(_)) => None,
                 (_, None) => match has_history(control, source, name, candidate.as_ref().zip(search)).await {
@@ -527,12 +527,17 @@ pub async fn permit(recording: &Recording, table: &TableName, has_excluded_rows:
 /// Looks up each configured table.
 async fn find(control: &ControlConnection, source: &SourceOptions) -> Result<Vec<Option<Found>>, Fault> {
     let sql = format!(
-        "SELECT listed.oid, (SELECT {IS_READABLE} FROM pg_class c WHERE c.oid = listed.oid) AS is_readable \
-         FROM {} listed ORDER BY place",
+        "SELECT listed.oid, has_schema_privilege(c.relnamespace, 'USAGE') AND has_any_column_privilege(c.oid, 'SELECT') \
+         AS is_granted, row_security_active(c.oid) AS is_hidden \
+         FROM {} listed LEFT JOIN pg_class c ON c.oid = listed.oid ORDER BY place",
         source.listed()
     );
     let rows = control.rows(CONTEXT, &sql).await?;
-    let found = |row| Some(Found { oid: text(row, "oid").parse().ok()?, is_readable: flag(row, "is_readable") });
+    let unreadable = |row| match (flag(row, "is_granted"), flag(row, "is_hidden")) {
+        (is_granted, true) => Some(Unread::Hidden { is_granted }),
+        (is_granted, false) => (!is_granted).then_some(Unread::Unreadable),
+    };
+    let found = |row| Some(Found { oid: text(row, "oid").parse().ok()?, unreadable: unreadable(row) });
     Ok(rows.iter().map(found).collect())
 }
 

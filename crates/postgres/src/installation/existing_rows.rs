@@ -53,9 +53,9 @@ pub(super) const IS_READABLE: &str = "has_schema_privilege(c.relnamespace, 'USAG
 /// Returns whether `waljet init` has created the publication for this slot, so that the slot is no other program's.
 pub async fn is_own_slot(source: &SourceOptions) -> Result<bool, Fault> {
     let sql = format!(
-        "SELECT FROM pg_publication WHERE pubname = {} AND obj_description(oid, 'pg_publication') = {}",
+        "SELECT FROM pg_publication WHERE pubname = {} AND {}",
         quote_literal(&source.publication),
-        slot_order::comment(&source.slot)
+        slot_order::is_own("obj_description(oid, 'pg_publication')", &source.slot)
     );
     Ok(!source.connect.rows("read the comment of the publication", &sql).await?.is_empty())
 }

@@ -1,5 +1,7 @@
 //! Adds the tables that match a pattern to an existing publication, for `waljet init` and `waljet serve`.
 
+use std::collections::HashSet;
+
 use futures_util::future::BoxFuture;
 use waljet_fault::{Fault, hint};
 
@@ -10,24 +12,27 @@ use crate::options::{SourceOptions, TableChanges, TableName, Unread};
 use crate::setup::polling::conditions::Conditions;
 use crate::setup::polling::objects::prepare_table;
 use crate::setup::publication::{Membership, Published};
-use crate::setup::slot;
+use crate::setup::{published_updates, slot};
 use crate::sql::{quote_ident, quote_literal};
 
 /// How many tables one statement adds. It locks each of them.
 const TABLES_PER_STATEMENT: usize = 100;
 
-/// Returns the matching tables that the publication lacks, and that can be added without harm.
+/// Returns the matching tables that the publication lacks, and that can be added without harm. One without a replica
+/// identity can be added if updates can be removed from the publication first.
 async fn addable<'a>(
     control: &ControlConnection,
     source: &'a SourceOptions,
     published: &'a Published,
 ) -> Result<Vec<&'a TableName>, Fault> {
+    let takes_unfit = published.all.iter().any(|state| state.would_reject_updates)
+        && published_updates::may_remove(control, source).await?;
     let is_addable = |state: &Membership, name: &TableName| {
         source.patterns.matched.contains_key(name)
             && state.published_as.is_none()
             && state.without_exception.is_none()
             && state.table_fault(name).is_none()
-            && !state.would_reject_updates
+            && (takes_unfit || !state.would_reject_updates)
     };
     let tables = published.of(source).filter(|(state, table)| is_addable(state, &table.name));
     let tables: Vec<&TableName> = tables.map(|(_, table)| &table.name).collect();
@@ -39,6 +44,19 @@ async fn addable<'a>(
     let has_checkpoint = control.has_had_rows("checkpoint").await?
         && control.value_as_owner("look for the checkpoint", &["checkpoint"], &sql).await?.is_some();
     Ok(if has_checkpoint { tables } else { Vec::new() })
+}
+
+/// Returns whether a table is to be added whose updates PostgreSQL would then reject.
+pub(crate) async fn has_unfit_table(
+    control: &ControlConnection,
+    source: &SourceOptions,
+    published: &Published,
+) -> Result<bool, Fault> {
+    if !published.all.iter().any(|state| state.would_reject_updates) {
+        return Ok(false);
+    }
+    let tables = addable(control, source, published).await?;
+    Ok(published.of(source).any(|(state, table)| state.would_reject_updates && tables.contains(&&table.name)))
 }
 
 fn statement(publication: &str, tables: &[&TableName]) -> String {
@@ -130,8 +148,58 @@ pub fn set_up_new_tables<'a>(source: &'a SourceOptions, changes: &'a TableChange
                 }
             }
         } else {
-            add(&control, &new, &Published::read(&control, &new).await?).await?;
+            let published = Published::read(&control, &new).await?;
+            // The caller is the relay, which knows the fingerprint even while it is not connected.
+            if has_unfit_table(&control, &new, &published).await? {
+                published_updates::set_with_note(&control, &new, false).await?;
+            }
+            add(&control, &new, &published).await?;
         }
         Ok(())
+    })
+}
+
+/// Returns the waiting tables that this role's `waljet init` cannot set up, each with the reason and its remedy.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub fn obstacles_of_new_tables<'a>(
+    source: &'a SourceOptions,
+    changes: &'a TableChanges,
+) -> BoxFuture<'a, Result<Vec<(TableName, Fault)>, Fault>> {
+    Box::pin(async move {
+        let waiting = changes.unread.iter().filter(|(_, why)| matches!(why, Unread::Unpublished | Unread::Unprepared));
+        let waiting: HashSet<&TableName> = waiting.map(|(name, _)| name).collect();
+        if waiting.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut new = source.clone();
+        new.tables.retain(|table| waiting.contains(&table.name));
+        new.polled.iter_mut().for_each(|polled| polled.retain(|table| waiting.contains(&table.name)));
+        let control = source.connect.acquire().await?;
+        let published = Published::read(&control, &new).await?;
+        let polled = Conditions::read_all(&control, new.polled_tables(), None).await?;
+        // A missing publication is no problem of one table.
+        if new.polled.is_none() && !published.exists() {
+            return Ok(Vec::new());
+        }
+        // Usually all of them can be added, which takes fewer statements to find out.
+        let are_addable = new.polled.is_none() && fault(&control, &new, &published).await?.is_none();
+        let (mut obstacles, mut one) = (Vec::new(), new.clone());
+        for (index, (state, table)) in published.of(&new).enumerate() {
+            let obstacle = match polled.get(index) {
+                Some(found) => state.table_fault(&table.name).or_else(|| found.as_ref()?.before_init().pop()),
+                None if are_addable => None,
+                None => {
+                    one.tables = vec![table.clone()];
+                    fault(&control, &one, &Published { all: vec![state.clone()] }).await?
+                }
+            };
+            let columns = || state.columns_fault(&new.publication, table).filter(|_| new.polled.is_none());
+            obstacles.extend(obstacle.or_else(columns).map(|fault| (table.name.clone(), fault)));
+        }
+        control.keep_open();
+        Ok(obstacles)
     })
 }

@@ -139,6 +139,7 @@ impl ProvisionOptions {
             columns: Arc::default(),
             assumed: Arc::default(),
             further: Arc::default(),
+            earlier: [].into(),
             plain_ids: true,
         };
         let tables = self.tables.iter().map(table).collect();
@@ -238,11 +239,8 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
     }
     let names: Vec<&TableName> = options.tables.iter().map(|table| &table.name).collect();
     let mut sql = publication::create_statement(&options.publication, &names) + ";";
-    // A later table of a pattern may lack a replica identity.
-    if options.patterns.is_empty() {
-        sql += "\n-- Also publish updates, unless PostgreSQL would then reject them for lack of a replica identity.\n";
-        sql += &published_updates::add_statement(&options.publication);
-    }
+    sql += "\n-- Also publish updates, unless PostgreSQL would then reject them for lack of a replica identity.\n";
+    sql += &published_updates::add_statement(&options.publication, !options.patterns.is_empty());
     add(StepKind::Publication, format!("publication {}", options.publication), sql);
     if options.create_slot {
         let mut sql = slot::create_statement(&options.slot, options.failover) + &guard;
@@ -481,6 +479,14 @@ async fn create_publication(
     let source = options.source();
     let mut published = Published::read(control, &source).await?;
     if published.exists() {
+        // Updates go before such a table comes, so that none of its own fails meanwhile.
+        let has_unfit_table = matching_tables::has_unfit_table(control, &source, &published).await?;
+        let adjust = async |published: &Published| {
+            published_updates::adjust(control, &source, published, has_unfit_table, options.checkpoint).await
+        };
+        if has_unfit_table && adjust(&published).await? {
+            published = Published::read(control, &source).await?;
+        }
         let has_added = Box::pin(matching_tables::add(control, &source, &published)).await?;
         if has_added {
             published = Published::read(control, &source).await?;
@@ -488,7 +494,7 @@ async fn create_publication(
         if let Some(fault) = published.fault(&source) {
             return Err(fault);
         }
-        let is_changed = published_updates::adjust(control, &source, &published, options.checkpoint).await?;
+        let is_changed = adjust(&published).await?;
         return Ok(if is_changed || has_added { StepOutcome::Replaced } else { StepOutcome::Existed });
     }
     let mut step = step.clone();

@@ -21,6 +21,7 @@ use crate::error::{
     TABLE_MISSING,
 };
 use crate::options::{SourceOptions, SourceTable, TableName};
+use crate::setup::published_updates::SETTLED_XMIN;
 use crate::sql::{NO_JIT, SEPARATOR, quote_ident, quote_literal};
 
 /// The state of one publication and one table in the catalog.
@@ -73,7 +74,8 @@ pub(crate) struct Membership {
 /// - `top`: the highest published ancestor, whose name is sent with `publish_via_partition_root`.
 /// - `s`: the oldest transaction that may still be open, as a 32-bit id.
 ///
-/// `fingerprint` hashes the OIDs and `xmin` values of these catalog rows, so it changes whenever one is rewritten.
+/// `fingerprint` hashes the OIDs and `xmin` values of these catalog rows, so it changes whenever one is rewritten,
+/// except by [`published_updates`](super::published_updates).
 /// `in_doubt` is true if one of them has an `xmax` that is not older than `s`, compared modulo 2^32. `OFFSET 0` keeps
 /// the planner from reading all entries of the publication for each table.
 fn select(version: u32, publication: &str, tables: &[TableName]) -> String {
@@ -102,7 +104,8 @@ fn select(version: u32, publication: &str, tables: &[TableName]) -> String {
     let (publication, listed) = (quote_literal(publication), TableName::listed(tables));
     format!(
         "SELECT state.* FROM {listed} listed, LATERAL (\
-         WITH p AS (SELECT * , xmin AS pxmin, xmax AS pxmax FROM pg_publication WHERE pubname = {publication}), \
+         WITH p AS (SELECT * , xmin AS pxmin, xmax AS pxmax, {SETTLED_XMIN} AS settled_xmin \
+           FROM pg_publication p WHERE pubname = {publication}), \
          t AS (SELECT c.oid, c.relkind, c.relpersistence, c.relnamespace, c.xmax AS cxmax \
            FROM pg_class c WHERE c.oid = listed.oid), \
          u AS (SELECT t.oid AS relid, 1::bigint AS level FROM t UNION SELECT x.relid::oid, x.level FROM t, \
@@ -139,7 +142,7 @@ fn select(version: u32, publication: &str, tables: &[TableName]) -> String {
            AND NOT f.attisdropped AND f.attnum <> ALL (m.attrs) WHERE m.attrs IS NOT NULL) \
          ELSE (SELECT string_agg(f.attname, E'\\x1f') FROM pg_attribute f WHERE f.attrelid = t.oid AND f.attnum > 0 \
            AND NOT f.attisdropped AND f.attgenerated <> '' AND {generated}) END AS left_out, \
-         concat_ws(':', t.oid, hashtextextended(concat_ws(';', p.oid, p.pxmin, p.pubinsert, \
+         concat_ws(':', t.oid, hashtextextended(concat_ws(';', p.oid, p.settled_xmin, p.pubinsert, \
                p.pubviaroot, p.puballtables, t.relkind, t.relpersistence, t.relnamespace, \
                (SELECT string_agg(concat_ws(':', m.relid, m.oid, m.rxmin), ',' ORDER BY m.level, m.oid) FROM m), \
                (SELECT string_agg(u.relid::text, ',' ORDER BY u.level) FROM u)), 0)) AS fingerprint, \
@@ -524,6 +527,7 @@ mod tests {
             columns: ["id".into(), "payload".into()].into(),
             assumed: ["headers".into(), "tenant_id".into()].into(),
             further: [].into(),
+            earlier: [].into(),
             plain_ids: true,
         };
         let omitted = vec!["payload".into(), "headers".into(), "seq".into()];

@@ -3,27 +3,51 @@
 //!
 //! PostgreSQL rejects every `UPDATE` of a table without a replica identity once a publication sends its updates. It
 //! does the same for most row filters and column lists. So updates are published only if no table has such a problem.
+//!
+//! To a relay, any change of the publication looks as if rows may have been skipped, which takes a catch-up to rule out.
+//! Adding or removing updates skips none, so the relay is spared that in one of two ways:
+//!
+//! - While a relay reads, the transaction of the change appends a note to the publication's comment: "xmin 9 stands for
+//!   7". The fingerprint then uses the earlier `xmin`, and stays the same. Any other change gives the publication an
+//!   `xmin` that the note does not name.
+//! - While none reads, the checkpoints get the new fingerprint, and a note is removed. The previous release knows no
+//!   notes, so this is also what prepares a rollback.
 
-use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, hint};
 
 use crate::connect::control_connection::ControlConnection;
-use crate::connect::row::flag;
+use crate::connect::row::{flag, text};
 use crate::options::SourceOptions;
 use crate::setup::publication::{Published, has_identity};
+use crate::setup::risks::REPLICA_IDENTITY;
 use crate::setup::slot_order;
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::{array_literal, quote_ident, quote_literal};
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 
-/// Returns the condition that publication `p` can send updates: it names its tables, and no schema.
-fn is_safe() -> String {
+const CONTEXT: &str = "change what the publication sends";
+
+/// SQL for the `xmin` that publication `p` has in a fingerprint.
+pub(super) const SETTLED_XMIN: &str = "coalesce(nullif(split_part(obj_description(p.oid, 'pg_publication'), \
+    concat('; xmin ', p.xmin, ' stands for '), 2), ''), p.xmin::text)";
+
+/// The first key of the advisory lock of [`announce`].
+const KNOWS_NOTES: i32 = i32::from_be_bytes(*b"wjup");
+
+/// Returns the SQL expression with which a replication session shows that its relay understands a note.
+pub(crate) fn announce() -> String {
+    format!("pg_catalog.pg_try_advisory_lock_shared({KNOWS_NOTES}, 0)")
+}
+
+/// Returns the condition that publication `p` can send updates: it names its tables, and no schema. Without a table,
+/// updates are useful only if a pattern may bring one.
+fn is_safe(has_patterns: bool) -> String {
     // Row filters and column lists are read as JSON, because PostgreSQL 14 lacks their columns.
     format!(
         "(NOT EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_publication'::regclass AND refobjid = p.oid \
            AND classid <> 'pg_publication_rel'::regclass) \
          AND (SELECT coalesce(bool_and(to_jsonb(r) ->> 'prqual' IS NULL AND to_jsonb(r) ->> 'prattrs' IS NULL \
-           AND {}), false) FROM pg_publication_rel r WHERE r.prpubid = p.oid))",
+           AND {}), {has_patterns}) FROM pg_publication_rel r WHERE r.prpubid = p.oid))",
         has_identity("r.prrelid")
     )
 }
@@ -34,87 +58,215 @@ fn set_statement(publication: &str, has_updates: bool) -> String {
 }
 
 /// Returns the statement that adds updates to a new publication, if that is safe.
-pub(crate) fn add_statement(publication: &str) -> String {
+pub(crate) fn add_statement(publication: &str, has_patterns: bool) -> String {
     let body = format!(
         "BEGIN IF (SELECT {} FROM pg_publication p WHERE p.pubname = {}) THEN {} END IF; END",
-        is_safe(),
+        is_safe(has_patterns),
         quote_literal(publication),
         set_statement(publication, true)
     );
     format!("DO {};", waljet_schema::dollar_quoted(&body))
 }
 
-/// Returns a row if `init` has created the publication, and it sends updates although that is not safe, or the reverse.
-async fn read_outdated(control: &ControlConnection, source: &SourceOptions) -> Result<Option<SimpleQueryRow>, Fault> {
-    let sql = format!(
-        "SELECT p.pubupdate, pg_has_role(p.pubowner, 'USAGE') AND NOT pg_is_in_recovery() AS may_alter \
-         FROM pg_publication p WHERE p.pubname = {} AND EXISTS (SELECT {}) AND p.pubupdate <> {}",
-        quote_literal(&source.publication),
-        slot_order::own_comment(&source.slot),
-        if source.patterns.is_empty() { is_safe() } else { "false".to_owned() }
-    );
-    Ok(control.rows("check what the publication may send", &sql).await?.pop())
+/// A publication that `init` has created, and whose options nobody else has changed since.
+struct OwnPublication {
+    has_updates: bool,
+    permits_updates: bool,
+    has_note: bool,
+    may_alter: bool,
+}
+
+impl OwnPublication {
+    async fn read(control: &ControlConnection, source: &SourceOptions) -> Result<Option<Self>, Fault> {
+        let sql = format!(
+            "SELECT p.pubupdate, {} AS is_safe, {SETTLED_XMIN} <> p.xmin::text AS has_note, \
+             pg_has_role(p.pubowner, 'USAGE') AND NOT pg_is_in_recovery() AS may_alter \
+             FROM pg_publication p WHERE p.pubname = {} AND EXISTS (SELECT {})",
+            is_safe(!source.patterns.is_empty()),
+            quote_literal(&source.publication),
+            slot_order::own_comment(&source.slot),
+        );
+        Ok(control.rows("check what the publication may send", &sql).await?.first().map(|row| Self {
+            has_updates: flag(row, "pubupdate"),
+            permits_updates: flag(row, "is_safe"),
+            has_note: flag(row, "has_note"),
+            may_alter: flag(row, "may_alter"),
+        }))
+    }
+}
+
+/// Returns whether this role's `init` would remove updates for the sake of a table.
+pub(super) async fn may_remove(control: &ControlConnection, source: &SourceOptions) -> Result<bool, Fault> {
+    Ok(OwnPublication::read(control, source).await?.is_some_and(|own| own.may_alter))
 }
 
 /// Returns a warning if [`adjust`] has yet to add updates.
 pub(crate) async fn postponed(control: &ControlConnection, source: &SourceOptions) -> Result<Option<Check>, Fault> {
     let publication = &source.publication;
-    Ok(read_outdated(control, source).await?.filter(|row| !flag(row, "pubupdate")).map(|_| {
+    Ok(OwnPublication::read(control, source).await?.filter(|own| own.permits_updates && !own.has_updates).map(|_| {
         let what = format!(
             "publication {publication:?} does not publish updates, so a row that its own transaction updates is \
              published with its inserted values"
         );
-        let hint = hint!(
-            "stop the relay, and run {} as the publication's owner; or, at the cost of a catch-up, and always if the \
-             checkpoint is not in PostgreSQL: {}",
-            Init,
-            set_statement(publication, true)
-        );
+        let hint = hint!("once a relay of this release is running, run {} as the publication's owner", Init);
         Check::warning(format!("publication {publication:?}"), what, hint)
     }))
 }
 
-/// Adds or removes updates, if `init` has created the publication and nobody has changed its options since. Returns
-/// whether it was changed. `before` is its present state.
+/// Returns the query for the tables and partitions whose `UPDATE` PostgreSQL rejects because of the publication. Unlike
+/// [`has_identity`], it does not look ahead to later partitions.
 ///
-/// To a relay, any change looks as if rows may have been skipped, which takes a catch-up to rule out, and not every
-/// relay can catch up. So the checkpoints get the new fingerprint, and updates are added only while no relay reads the
-/// publication. They are removed at any time, because the user's `UPDATE` fails until then.
+/// A publication that also sends deletes is another program's, and `waljet check` has a warning for it.
+fn select_rejected(version: u32, publication: &str) -> String {
+    let (filter, list) =
+        if version >= 150_000 { ("r.prqual::text", "r.prattrs::int2[]") } else { ("''", "NULL::int2[]") };
+    // PostgreSQL 18 also rejects an identity with a generated column that is not sent.
+    let is_unsent = if version >= 180_000 {
+        "a.attgenerated::text NOT IN ('', translate(p.pubgencols::text, 'n', ''))"
+    } else {
+        "false"
+    };
+    format!(
+        "SELECT DISTINCT format('%I.%I', n.nspname, c.relname) AS name, listed.names IS NULL AND NOT own.has_unsent AS takes_full \
+         FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid, \
+         LATERAL (WITH RECURSIVE tree(relid) AS (SELECT r.prrelid UNION ALL SELECT inhrelid FROM tree, pg_inherits, pg_class \
+           WHERE inhparent = relid AND oid = inhrelid AND relispartition) TABLE tree) tree \
+         JOIN pg_class c ON c.oid = tree.relid AND c.relkind = 'r' JOIN pg_namespace n ON n.oid = c.relnamespace, \
+         LATERAL (SELECT array_agg(attname) FILTER (WHERE attnum = ANY ({list})) AS names, \
+           array_agg(attname) FILTER (WHERE strpos({filter}, ':varattno ' || attnum || ' ') > 0) AS in_filter \
+           FROM pg_attribute WHERE attrelid = r.prrelid AND attnum > 0) listed, \
+         LATERAL (SELECT array_agg(attname) FILTER (WHERE is_key) AS key, bool_or(is_unsent) AS has_unsent, \
+           bool_or(is_key AND is_unsent) AS has_unsent_key FROM (SELECT a.attname, {is_unsent} AS is_unsent, \
+             c.relreplident = 'f' OR EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisvalid \
+               AND i.indimmediate AND a.attnum = ANY ((i.indkey::int2[])[:i.indnkeyatts - 1]) \
+               AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END) AS is_key \
+           FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped) columns) own \
+         WHERE p.pubname = {} AND p.pubupdate AND NOT p.pubdelete AND (own.key IS NULL OR NOT listed.in_filter <@ own.key \
+           OR CASE WHEN listed.names IS NULL THEN own.has_unsent_key \
+             ELSE c.relreplident = 'f' OR NOT own.key <@ listed.names END) ORDER BY 1",
+        quote_literal(publication)
+    )
+}
+
+/// Returns a warning if PostgreSQL rejects an `UPDATE` of a table because the publication sends updates.
+pub(crate) async fn rejected(control: &ControlConnection, source: &SourceOptions) -> Result<Option<Check>, Fault> {
+    let publication = &source.publication;
+    let sql = format!("SET LOCAL jit = off; {}", select_rejected(control.version, publication));
+    let rows = control.rows("check the replica identities", &sql).await?;
+    let Some(first) = rows.first() else { return Ok(None) };
+    let others = if rows.len() > 1 { format!(" and {} more", rows.len() - 1) } else { String::new() };
+    let what = format!(
+        "PostgreSQL rejects every UPDATE of table {}{others}: publication {publication:?} publishes updates, and the \
+         table has no replica identity that fits it",
+        text(first, "name")
+    );
+    let identity = match rows.iter().find(|row| !flag(row, "takes_full")) {
+        Some(row) => format!(
+            "give {0} a primary key that has only published columns, and all columns of a row filter, and run ALTER TABLE \
+             {0} REPLICA IDENTITY DEFAULT;",
+            text(row, "name")
+        ),
+        None => {
+            let full = rows.iter().map(|row| format!("ALTER TABLE {} REPLICA IDENTITY FULL;", text(row, "name")));
+            Vec::from_iter(full).join(" ")
+        }
+    };
+    let hint = match OwnPublication::read(control, source).await? {
+        Some(_) => hint!("{identity} or, to publish rows with their inserted values: {}", Init),
+        None => {
+            hint!("{identity} or, to publish rows with their inserted values: {}", set_statement(publication, false))
+        }
+    };
+    Ok(Some(Check::warning(REPLICA_IDENTITY, what, hint)))
+}
+
+/// Adds or removes updates, and leaves the fingerprint as it is. Does nothing if somebody else has changed the options.
+pub(super) async fn set_with_note(
+    control: &ControlConnection,
+    source: &SourceOptions,
+    has_updates: bool,
+) -> Result<(), Fault> {
+    let (name, publication) = (quote_literal(&source.publication), &source.publication);
+    let body = format!(
+        "DECLARE earlier text := (SELECT {SETTLED_XMIN} FROM pg_publication p WHERE p.pubname = {name} AND EXISTS (SELECT {})); \
+         BEGIN IF earlier IS NULL THEN RETURN; END IF; {} \
+         EXECUTE (SELECT format('COMMENT ON PUBLICATION %I IS %L', pubname, concat({}, '; xmin ', xmin, ' stands for ', earlier)) \
+           FROM pg_publication WHERE pubname = {name}); END",
+        slot_order::own_comment(&source.slot),
+        set_statement(publication, has_updates),
+        slot_order::comment(&source.slot)
+    );
+    control.rows(CONTEXT, &format!("DO {}", waljet_schema::dollar_quoted(&body))).await.map(drop)
+}
+
+/// Returns whether all relays that read the publication understand a note; `None` if no relay reads it.
+async fn do_readers_know_notes(
+    control: &ControlConnection,
+    source: &SourceOptions,
+    entries: Option<&str>,
+) -> Result<Option<bool>, Fault> {
+    // Other readers, such as Debezium, do not mind the change.
+    let others = entries.map(|entries| {
+        format!(
+            "OR slot_name IN (SELECT slot FROM {CHECKPOINT_TABLE} WHERE string_to_array(publication, ' ') && {entries})"
+        )
+    });
+    let sql = format!(
+        "SELECT every(active_pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND classid = {KNOWS_NOTES} \
+           AND pid IS NOT NULL))::text FROM pg_replication_slots WHERE active AND (slot_name = {} {})",
+        quote_literal(&source.slot),
+        others.unwrap_or_default()
+    );
+    let tables: &[&str] = if entries.is_some() { &["checkpoint"] } else { &[] };
+    Ok(control.value_as_owner(CONTEXT, tables, &sql).await?.map(|all| all == "true"))
+}
+
+/// Returns the fingerprint of each table, as an SQL array.
+fn entries(published: &Published) -> String {
+    format!("{}::text[]", array_literal(published.all.iter().map(|table| Some(&*table.fingerprint))))
+}
+
+/// Adds or removes updates in waljet's own publication, and returns whether it has done so. `before` is its present
+/// state. `has_unfit_table` says that a table without a replica identity is about to be added.
+///
+/// Updates are added only if that costs no relay a catch-up. They are removed at any time, because the user's `UPDATE`
+/// fails until then.
 pub(crate) async fn adjust(
     control: &ControlConnection,
     source: &SourceOptions,
     before: &Published,
+    has_unfit_table: bool,
     has_checkpoint_table: bool,
 ) -> Result<bool, Fault> {
-    let (publication, context) = (&source.publication, "change what the publication sends");
-    let Some(row) = read_outdated(control, source).await?.filter(|row| flag(row, "may_alter")) else {
+    let Some(own) = OwnPublication::read(control, source).await?.filter(|own| own.may_alter) else { return Ok(false) };
+    let wanted = own.permits_updates && !has_unfit_table;
+    let is_outdated = own.has_updates != wanted;
+    if !is_outdated && !own.has_note {
         return Ok(false);
-    };
-    let adds = !flag(&row, "pubupdate");
-    if adds {
-        // Other readers, such as Debezium, do not mind the change.
-        let is_read = format!(
-            "SELECT 1 FROM pg_replication_slots WHERE active AND (slot_name = {} \
-             OR slot_name IN (SELECT slot FROM {CHECKPOINT_TABLE} WHERE publication = {}))",
-            quote_literal(&source.slot),
-            quote_literal(&before.fingerprint())
-        );
-        if !has_checkpoint_table
-            || before.is_uncertain()
-            || control.value_as_owner(context, &["checkpoint"], &is_read).await?.is_some()
-        {
-            return Ok(false);
-        }
     }
-    let sql = set_statement(publication, adds) + &slot_order::comment_statement(publication, &source.slot);
-    control.rows(context, &sql).await?;
-    if has_checkpoint_table {
+    let stored = has_checkpoint_table.then(|| entries(before));
+    let readers = do_readers_know_notes(control, source, stored.as_deref()).await?;
+    // A checkpoint in another store cannot get the new fingerprint.
+    let must_remove = is_outdated && !wanted;
+    if is_outdated && readers.unwrap_or(must_remove && !has_checkpoint_table) {
+        return set_with_note(control, source, wanted).await.map(|()| true);
+    }
+    if !must_remove && (readers.is_some() || !has_checkpoint_table || before.is_uncertain()) {
+        return Ok(false);
+    }
+    let publication = &source.publication;
+    let sql = set_statement(publication, wanted) + &slot_order::comment_statement(publication, &source.slot);
+    control.rows(CONTEXT, &sql).await?;
+    if let Some(old) = stored {
+        // A checkpoint may lack a new table, or list a dropped one, so each entry is replaced by itself.
         let sql = format!(
-            "UPDATE {CHECKPOINT_TABLE} SET publication = {} WHERE publication = {} RETURNING slot",
-            quote_literal(&Published::read(control, source).await?.fingerprint()),
-            quote_literal(&before.fingerprint())
+            "UPDATE {CHECKPOINT_TABLE} SET publication = (SELECT string_agg(coalesce(new, entry), ' ' ORDER BY place) \
+               FROM unnest(string_to_array(publication, ' ')) WITH ORDINALITY stored (entry, place) \
+               LEFT JOIN unnest({old}, {}) change (old, new) ON old = entry) \
+             WHERE string_to_array(publication, ' ') && {old} RETURNING slot",
+            entries(&Published::read(control, source).await?)
         );
-        control.value_as_owner(context, &["checkpoint"], &sql).await?;
+        control.value_as_owner(CONTEXT, &["checkpoint"], &sql).await?;
     }
-    Ok(true)
+    Ok(is_outdated)
 }

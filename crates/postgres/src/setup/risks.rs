@@ -12,6 +12,9 @@ use crate::options::SourceOptions;
 use crate::setup::managed::has_patroni;
 use crate::setup::{polling, published_updates, slot};
 
+/// The name of the check that PostgreSQL accepts updates of the published tables.
+pub const REPLICA_IDENTITY: &str = "replica identity";
+
 /// What `init`, `check` and `status` report.
 #[derive(Debug, Default)]
 pub struct Risks {
@@ -41,6 +44,7 @@ pub fn read(options: &SourceOptions) -> BoxFuture<'_, Result<Risks, Fault>> {
             if has_patroni(&control).await? {
                 risks.remarks.push(patroni::check(&control, options, slot.as_ref(), has_patroni_copy));
             }
+            risks.problems.extend(published_updates::rejected(&control, options).await?);
             risks.remarks.extend(published_updates::postponed(&control, options).await?);
             for children in ChildTables::read(&control, options).await? {
                 let list =

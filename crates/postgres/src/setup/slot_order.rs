@@ -2,7 +2,7 @@
 //!
 //! PostgreSQL records the creation time of neither. A slot's `catalog_xmin` is only a lower bound, because any
 //! transaction or other slot that exists when the slot is created holds it back. So `waljet init` records the order in
-//! a comment on the publication.
+//! a comment on the publication. [`published_updates`](super::published_updates) may append a note to that comment.
 
 use crate::sql::{quote_ident, quote_literal};
 
@@ -24,9 +24,14 @@ pub(crate) fn slot_age(slot: &str) -> String {
 pub(crate) fn own_comment(slot: &str) -> String {
     format!(
         "FROM pg_description d WHERE d.classoid = 'pg_publication'::regclass AND d.objoid = p.oid AND d.xmin = p.xmin \
-         AND d.description = {}",
-        comment(slot)
+         AND {}",
+        is_own("d.description", slot)
     )
+}
+
+/// Returns the condition that this text is the comment, with or without a note.
+pub(crate) fn is_own(text: &str, slot: &str) -> String {
+    format!("split_part({text}, ';', 1) = {}", comment(slot))
 }
 
 /// Returns the comment, as an SQL literal.

@@ -1,12 +1,12 @@
 //! Records the tables that were dropped although the relay may not have published all their rows. No other table stops
-//! for that, so `waljet status` reports each until an operator deletes its record.
+//! for that, so `waljet status`, `wait` and `verify` report each until an operator deletes its record.
 
 use tracing::error;
 use waljet_fault::Fault;
 use waljet_pipeline::error::POLL_ROWS;
 
 use super::records::{TABLE, as_owner};
-use crate::error::protocol;
+use crate::error::{PRIVILEGE, protocol};
 use crate::options::SourceOptions;
 use crate::sql::quote_literal;
 
@@ -52,6 +52,26 @@ pub async fn lost_tables(source: &SourceOptions) -> Result<Vec<Fault>, Fault> {
     let names = as_owner(&control, &sql).await?;
     control.keep_open();
     faults(&source.slot, names.as_deref())
+}
+
+/// Returns whether a polled table was dropped with unread rows, and no relay has noticed that yet. Call this before
+/// [`lost_tables`], since a relay may record the table in between. Only a role that may poll can tell.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub async fn has_unrecorded_loss(source: &SourceOptions) -> Result<bool, Fault> {
+    let control = source.connect.acquire().await?;
+    let sql = format!(
+        "SELECT 1 FROM waljet.checkpoint c, unnest(c.tables::oid[]) listed (oid) WHERE slot = {} \
+         AND NOT EXISTS (SELECT FROM pg_class WHERE oid = listed.oid) AND EXISTS (SELECT FROM waljet.commit_order \
+           WHERE outbox = listed.oid AND NOT pg_visible_in_snapshot(xid, c.snapshot::pg_snapshot)) LIMIT 1",
+        quote_literal(&source.slot)
+    );
+    match control.value_as_owner("look for rows of dropped tables", &["checkpoint", "commit_order"], &sql).await {
+        Err(fault) if fault.code == PRIVILEGE => Ok(false),
+        found => found.inspect(|_| control.keep_open()).map(|found| found.is_some()),
+    }
 }
 
 fn faults(slot: &str, names: Option<&str>) -> Result<Vec<Fault>, Fault> {

@@ -20,7 +20,7 @@ use crate::connect::shared_connection::SharedControlConnection;
 use crate::connect::wire::{QUERY_TIMEOUT, TextRow, Wire};
 use crate::error::{self, CONNECTION_LOST, SLOT_MISSING};
 use crate::options::SourceOptions;
-use crate::setup::slot;
+use crate::setup::{published_updates, slot};
 use crate::sql::quote_literal;
 
 /// How often to check whether the old connection has released the slot. This connection wins the slot against a
@@ -57,6 +57,7 @@ impl Walsender {
         if let Some(limit) = self.timeout {
             sql += &format!(" FROM pg_catalog.set_config('wal_sender_timeout', '{}', false)", limit.as_millis());
         }
+        sql += &format!(" WHERE {} IS NOT NULL", published_updates::announce());
         self.identity.send_replace(wire.query("prepare the replication session", &sql).await?);
         Ok(wire)
     }
