@@ -20,7 +20,7 @@ const ROWS_OF: &str = "CREATE FUNCTION pg_temp.rows_of(regclass) RETURNS SETOF j
 const IN_USE: &str = include_str!("definitions/in_use.sql");
 
 /// The numbers of the migrations of the relay's part. `waljet schema` prints all others.
-const OF_RELAY: [u32; 14] = [3, 4, 5, 6, 9, 11, 19, 30, 40, 42, 50, 51, 53, 54];
+const OF_RELAY: [u32; 15] = [3, 4, 5, 6, 9, 11, 19, 30, 40, 42, 50, 51, 53, 54, 58];
 
 // These two belong to no part.
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
