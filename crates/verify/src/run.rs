@@ -98,8 +98,8 @@ async fn read_and_compare(
     if let Some(fault) = waljet_relay::coverage::first_waiting(config, &config.source.changes) {
         report.doubts.push(waljet_fault::hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
     }
-    if config.polls() && waljet_relay::coverage::applies(config) && matches!(against, Against::Own) {
-        if Box::pin(has_unrecorded_loss(&config.source)).await? {
+    if waljet_relay::coverage::applies(config) && matches!(against, Against::Own) {
+        if config.polls() && Box::pin(has_unrecorded_loss(&config.source)).await? {
             report.doubts.push("a table was dropped with rows that may not have been published".into());
         }
         for fault in Box::pin(lost_tables(&config.source)).await? {

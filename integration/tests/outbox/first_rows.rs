@@ -1,7 +1,7 @@
 //! Which rows of a new table become events, when the slot, the table and open transactions each have some of them.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, slot_free, sql_on, until_true};
+use waljet_integration::{LIMIT, run_cli, slot_free, sql_on, until_true};
 use waljet_testbed::{Rig, connect};
 
 use super::patterns::{SOURCES, admit, start, without_tenants};
@@ -59,6 +59,7 @@ async fn withheld_rows_of_a_dropped_table_are_published_or_reported() -> Result<
     writer.batch_execute("ROLLBACK; DROP SCHEMA t_new CASCADE").await?;
     start(&mut rig).await?;
     status_says(&rig, 3, "was dropped with rows that may not have been published").await?;
+    ensure!(run_cli(&rig, &["wait", "--timeout", "30s"]).await?.code == 3);
 
     let (rig, writer) = with_withheld_row().await?;
     writer.batch_execute("DELETE FROM t_new.outbox; DROP SCHEMA t_new CASCADE; COMMIT").await?;

@@ -6,9 +6,6 @@ use waljet_testbed::{Rig, wait_for};
 
 use super::events;
 
-/// The mark that stops release 0.7.0.
-const MARK: &str = "to_regproc('waljet.relay_uses_new_tables_waljet')";
-
 /// Sets up a relay for `public.outbox` and the outboxes of these tenants.
 pub(super) async fn with_tenants(source: &str, tenants: &[&str]) -> Result<Rig> {
     let mut rig = newest().await?;
@@ -287,12 +284,10 @@ async fn excluded_rows_that_the_slot_still_has_are_not_published() -> Result<()>
     configure(&mut rig, &["a"])?;
     // The second answer replaces the first.
     succeeds(&rig, &["init", "--skip-existing"]).await?;
-    until_true(&rig, &format!("{MARK} IS NOT NULL")).await?;
     succeeds(&rig, &["init", "--backfill", "--where", "payload = '2'"]).await?;
     write(&rig, "a", &[3]).await?;
     rig.start_relay()?;
     status_says(&rig, 0, "").await?;
-    until_true(&rig, &format!("{MARK} IS NULL")).await?;
     has(&rig, &[("a", &[2, 3])]).await
 }
 

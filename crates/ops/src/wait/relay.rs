@@ -131,8 +131,8 @@ impl<'a> RelayProgress<'a> {
         }
 
         let mut unfinished = Vec::new();
-        if self.options.polls() && coverage::applies(self.options) {
-            if Box::pin(has_unrecorded_loss(&self.options.source)).await? {
+        if coverage::applies(self.options) {
+            if self.options.polls() && Box::pin(has_unrecorded_loss(&self.options.source)).await? {
                 return waiting("a table was dropped with rows that may not have been published");
             }
             let lost = |Fault { message, code, advice: hint, .. }| Unfinished {

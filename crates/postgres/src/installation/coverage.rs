@@ -19,8 +19,6 @@
 //!
 //! A format 15 checkpoint has no records. A listed table that is gone then had the name that is configured at its
 //! position.
-//!
-//! Release 0.7.0 would apply the snapshot to a new table, so a mark (see `schema/README.md`) stops it while there is one.
 
 mod copies;
 mod explain;
@@ -44,7 +42,7 @@ use self::lost::NAME_WITH_OID;
 pub use self::lost::{has_unrecorded_loss, lost_tables};
 pub(crate) use self::lost::{log_lost, record_lost_sql};
 pub(crate) use self::records::TABLE;
-use self::records::{CONTEXT, COVERED, FORMER, PATTERN, PENDING, Record, Stored, WAITING, as_owner, mark_sql, upsert};
+use self::records::{CONTEXT, COVERED, FORMER, PATTERN, PENDING, Record, Stored, WAITING, as_owner, upsert};
 pub use self::removed::{DeletedRows, dropped_too_early};
 pub use self::switch::reject_switch;
 use super::earlier_rows::Recording;
@@ -87,8 +85,6 @@ pub struct Coverage {
     never_read: Vec<String>,
     /// The fingerprint in the checkpoint, and the same without the dropped tables.
     fingerprints: Option<(String, String)>,
-    /// Whether the mark has to be created or dropped.
-    mark: Option<bool>,
 }
 
 impl Coverage {
@@ -189,9 +185,6 @@ impl Coverage {
         }
         // These tables are configured, too.
         source.changes.unread.iter().for_each(|(name, _)| _ = by_name.remove(&*name.quoted()));
-        // Release 0.7.0 cannot be configured with a pattern.
-        let needs_mark = new.iter().any(|(table, _)| named.contains(&table.name.quoted()));
-        coverage.mark = (needs_mark != stored.has_mark).then_some(needs_mark);
         let is_obsolete = |record: &&Record| {
             gone.contains(&record.oid) || listed.contains(&record.oid) && configured.contains(&record.oid)
         };
@@ -378,9 +371,6 @@ impl Coverage {
                     oids.join(",")
                 ),
             );
-        }
-        if let Some(is_needed) = self.mark {
-            source.connect.rows("mark that the relay has new tables", &mark_sql(&source.slot, is_needed)).await?;
         }
         for statement in statements {
             let control = source.connect.acquire().await?;

@@ -6,14 +6,13 @@ use waljet_fault::Fault;
 use waljet_pipeline::TableIdentity;
 use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::tables::CopyPermit;
-use waljet_schema::dollar_quoted;
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::flag;
 use crate::error::{self, PRIVILEGE, hint_own_tables};
 use crate::options::{Moment, Pending, SourceOptions, TableName};
 use crate::setup::publication::tables_of;
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::quote_literal;
 use crate::store::checkpoint::OLD_POSITION;
 
 /// The table of the records, in schema `waljet`.
@@ -87,7 +86,6 @@ pub(super) struct Stored {
     pub(super) own_oid: u32,
     /// Whether a relay has connected to its stream.
     pub(super) has_run: bool,
-    pub(super) has_mark: bool,
 }
 
 impl Stored {
@@ -110,12 +108,9 @@ impl Stored {
                FROM waljet.{TABLE} WHERE slot = own.slot AND (outbox <> 0 OR not_before > {OLD_POSITION})), 'has_run', stream IS NOT NULL, \
              'complete_to', coalesce(confirmed_lsn - '0/0', 0), 'has_left_withheld_rows', (confirmed_lsn < {OLD_POSITION}) IS TRUE \
                AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = own.slot AND active), \
-             'own_oid', 'waljet.{TABLE}'::regclass::oid::bigint, \
-             'has_mark', EXISTS (SELECT FROM pg_proc WHERE proname = {}::name \
-               AND pronamespace = to_regnamespace('waljet'))) \
+             'own_oid', 'waljet.{TABLE}'::regclass::oid::bigint) \
              FROM (SELECT {}::text AS slot) own LEFT JOIN waljet.checkpoint old USING (slot)",
             if flag(&schema, "may_poll") { "tables" } else { "NULL" },
-            quote_literal(&mark_name(slot)),
             quote_literal(slot)
         );
         let Some(json) = as_owner(control, &sql).await? else { return Ok(None) };
@@ -155,23 +150,6 @@ impl Stored {
         let waiting = self.records.iter().find(|record| record.oid == oid && record.state == WAITING);
         waiting.or_else(|| self.pattern(pattern))?.search.as_ref()
     }
-}
-
-fn mark_name(slot: &str) -> String {
-    format!("relay_uses_new_tables_{slot}")
-}
-
-/// Returns the statement that creates or drops the mark. If the relay's role may not do that, `waljet init` does it.
-pub(super) fn mark_sql(slot: &str, is_needed: bool) -> String {
-    let function = format!("waljet.{}()", quote_ident(&mark_name(slot)));
-    let statement = if is_needed {
-        format!("CREATE FUNCTION {function} RETURNS text LANGUAGE sql AS $$ SELECT '0.8.0' $$")
-    } else {
-        format!("DROP FUNCTION IF EXISTS {function}")
-    };
-    // Another process may make the same change at the same time.
-    let ignored = "insufficient_privilege OR duplicate_function OR unique_violation OR read_only_sql_transaction";
-    format!("DO {}", dollar_quoted(&format!("BEGIN {statement}; EXCEPTION WHEN {ignored} THEN NULL; END")))
 }
 
 pub(super) fn upsert(rows: &str) -> String {
