@@ -262,10 +262,13 @@ pub(crate) fn serial_mode_hint(relay: &RelayOptions, running: &RunningRelay) -> 
 async fn problems_of_slot(relay: &RelayOptions) -> Vec<Problem> {
     let Ok(Ok(risks)) = timeout(ALL_HOSTS_TIMEOUT, risks::read(&relay.source)).await else { return Vec::new() };
     let problem = |check: Check| {
-        let state = if check.name == risks::REPLICA_IDENTITY { "updates fail" } else { "not read" };
+        let (state, of_warning) = match check.name == risks::REPLICA_IDENTITY {
+            true => ("updates fail", Condition::Stuck),
+            false => ("not read", Condition::Attention),
+        };
         let (condition, what, hint) = match check.finding {
             Finding::Good(_) => return None,
-            Finding::Warning { message, .. } => (Condition::Attention, message, check.advice),
+            Finding::Warning { message, .. } => (of_warning, message, check.advice),
             Finding::Fault(fault) => (Condition::Stuck, fault.message, fault.advice),
         };
         Some(Problem { hint, ..Problem::new(SystemPart::Outbox, "", condition, state, what) })

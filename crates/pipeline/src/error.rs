@@ -159,8 +159,8 @@ pub const CODES: &[(Code, &str)] = &[
         "A transaction inserted an outbox row and [updated it](messages.md#rows-that-their-transaction-updates) after \
          the relay had passed the event on, because the transaction was very large or had altered the table. The \
          stream has the inserted values, and the dead letter has the committed ones. It has only the id if PostgreSQL \
-         did not repeat a large value. Publish the committed row with `waljet replay --id ID --yes`, and then discard \
-         the dead letter.",
+         did not repeat a large value. Publish the committed row with `waljet replay --id ID --yes`, and then run \
+         `waljet dead-letters discard NUMBER --reason TEXT --yes`. Until then, later events of the aggregate wait.",
     ),
     (
         ROW_UNREADABLE,
@@ -389,9 +389,8 @@ pub const CODES: &[(Code, &str)] = &[
         ROWS_LOST,
         "Rows of an outbox table were removed before the relay could read them, so their events are lost. Either they \
          were deleted while a new table waited for its setup, or their table was dropped while no slot had its events. \
-         The relay continues with all other events, and `waljet status` lists the loss. Only your service can write \
-         these events again. Set up a tenant's table in the migration that creates it, and run `waljet wait` before \
-         you drop one.",
+         The relay continues with all other events. Only your service can write these events again. Set up a tenant's \
+         table in the migration that creates it, and run `waljet wait --no-follow` before you drop one.",
     ),
     (
         POLL_START,

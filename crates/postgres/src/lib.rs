@@ -86,6 +86,7 @@ pub use setup::polling::conditions::TENANT_DELETING;
 pub use setup::polling::{give_up_deleting, polling_faults};
 pub use setup::provision::{ProvisionOptions, ProvisionTable, init, plan};
 pub use setup::publication::{are_same_tables, columns, unchanged_tables};
+pub use setup::published_updates::follow_replica_identities;
 pub use setup::slot::{Failover, SlotLifetime, SlotState};
 pub use setup::timers::{has_insert_policy, init_timers};
 pub use setup::{existing_slot, presence, provision, publication, risks, slot, standby, subscribers};

@@ -82,6 +82,9 @@ pub struct VerifyReport {
     pub(super) notes: Vec<String>,
     /// Reasons why the comparison is inconclusive, even if it found no difference.
     pub(super) doubts: Vec<Hint>,
+    /// A new table whose first rows the relay has yet to publish.
+    #[serde(skip)]
+    pub(super) new_table: Option<String>,
     /// For each kind of difference, in the order of `Difference::ALL`: how many there are, and the first `limit` of
     /// them.
     #[serde(skip)]
@@ -373,8 +376,17 @@ impl VerifyReport {
                 self.rows.dead_letters > 0 && is_own_stream,
                 hint!("to see the open dead letters: {}", command("dead-letters list")),
             ),
+            // A replay would publish them twice.
             (
-                has_lost_events && is_own_stream,
+                has_lost_events && is_own_stream && self.new_table.is_some(),
+                hint!(
+                    "the relay has yet to publish the first rows of table {}; compare again after: {}",
+                    self.new_table.clone().unwrap_or_default(),
+                    command("wait --no-follow")
+                ),
+            ),
+            (
+                has_lost_events && is_own_stream && self.new_table.is_none(),
                 hint!(
                     "to find the cause: {}; if that finds none, publish a missing event with {}; --since omits rows from \
                      before the relay's first start",

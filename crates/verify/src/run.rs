@@ -95,6 +95,7 @@ async fn read_and_compare(
     let against = if is_configured_stream && is_set_up(config).await? { Against::Own } else { against };
     let mut report = VerifyReport::default();
     report.tables = config.tables().map(|(_, name)| name.to_string()).collect();
+    report.new_table = config.source.changes.pending.first().map(|(name, _)| name.to_string());
     if let Some(fault) = waljet_relay::coverage::first_waiting(config, &config.source.changes) {
         report.doubts.push(waljet_fault::hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
     }

@@ -43,6 +43,9 @@ async fn with_withheld_row() -> Result<(Rig, tokio_postgres::Client)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_withheld_row_that_is_deleted_outlasts_several_restarts() -> Result<()> {
     let (mut rig, writer) = with_withheld_row().await?;
+    let verify = run_cli(&rig, &["verify", "--wait", "1s"]).await?;
+    let printed = verify.out + &verify.err;
+    ensure!(!printed.contains("replay") && printed.contains("first rows of table t_new.outbox"), "{printed}");
     sql_on(&rig, "DELETE FROM t_new.outbox").await?;
     for _ in 0..2 {
         stop(&mut rig).await?;

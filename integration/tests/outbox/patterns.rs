@@ -108,6 +108,12 @@ async fn a_tenants_event_has_its_committed_values_until_a_tenant_lacks_a_replica
         status_says(&rig, 0, "").await?;
         sql_on(&rig, &save_twice("t_b")).await?;
         has(&rig, &[("t_a", &[1]), ("t_gone", &[1]), ("t_b", &[0])]).await?;
+
+        sql_on(&rig, "ALTER TABLE t_b.outbox ADD PRIMARY KEY (id)").await?;
+        if command == "run" {
+            succeeds(&rig, &["init"]).await?;
+        }
+        until_true(&rig, "SELECT pubupdate FROM pg_publication").await?;
     }
     Ok(())
 }

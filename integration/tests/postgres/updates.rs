@@ -272,6 +272,8 @@ async fn init_follows_the_replica_identity_in_its_own_publication_without_a_catc
     // In both directions while the relay runs.
     for (migration, expected) in [("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey", "draft"), (ADD_KEY, "final")] {
         sql_on(&rig, migration).await?;
+        // Nothing else is wrong while the relay runs.
+        ensure!(run_cli(&rig, &["status"]).await?.code == if expected == "draft" { 3 } else { 0 });
         rig.init().await?;
         write(&rig, expected).await?;
     }
@@ -285,15 +287,25 @@ async fn init_follows_the_replica_identity_in_its_own_publication_without_a_catc
     ensure!(!rig.log().contains("publication-changed"), "{}", rig.log());
     rig.relay()?.terminate(LIMIT)?;
 
-    // The hint for another table without a key keeps its updates working, and `init` respects that decision.
+    // The hint for another table without a key keeps its updates working, and those of the first table published.
     slot_free(&rig).await?;
     sql_on(&rig, "CREATE TABLE second (LIKE outbox)").await?;
     rig.init().await?;
     ensure!(sends_updates(&rig).await?);
     rig.set("outbox.table", "second")?;
     fails(&rig, &["init"], 1, "publication-table").await?.fix(&rig).await?;
-    sql_on(&rig, "UPDATE second SET payload = ''; ALTER TABLE second ADD PRIMARY KEY (id)").await?;
+    sql_on(&rig, "UPDATE second SET payload = ''").await?;
+    ensure!(sends_updates(&rig).await?);
     rig.set("outbox.table", "outbox")?;
+
+    // Another owner leaves the options to `init`, but a change of the options is respected.
+    sql_on(&rig, "CREATE ROLE migrator; ALTER PUBLICATION waljet OWNER TO migrator").await?;
+    for (identity, has_updates) in [("NOTHING", false), ("FULL", true)] {
+        sql_on(&rig, &format!("ALTER TABLE second REPLICA IDENTITY {identity}")).await?;
+        rig.init().await?;
+        ensure!(sends_updates(&rig).await? == has_updates, "{identity}");
+    }
+    sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert')").await?;
     rig.init().await?;
     ensure!(!sends_updates(&rig).await?);
     Ok(())

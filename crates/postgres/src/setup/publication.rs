@@ -391,7 +391,11 @@ impl Membership {
             let message = format!("publication {publication:?} does not contain table {table}");
             let mut hint = format!("ALTER PUBLICATION {quoted} ADD TABLE {table_sql};");
             if self.would_reject_updates && self.also == "update" {
-                hint = format!("ALTER PUBLICATION {quoted} SET (publish = 'insert'); {hint}");
+                // The first way spares the other tables, but does not reach the later partitions of a table.
+                hint = match self.kind {
+                    Some('r') => format!("ALTER TABLE {table_sql} REPLICA IDENTITY FULL; {hint}"),
+                    _ => format!("ALTER PUBLICATION {quoted} SET (publish = 'insert'); {hint}"),
+                };
             }
             return Some(Fault::new(PUBLICATION_TABLE, message).hint(hint));
         };

@@ -28,7 +28,7 @@ use crate::store::checkpoint::CHECKPOINT_TABLE;
 const CONTEXT: &str = "change what the publication sends";
 
 /// SQL for the `xmin` that publication `p` has in a fingerprint.
-pub(super) const SETTLED_XMIN: &str = "coalesce(nullif(split_part(obj_description(p.oid, 'pg_publication'), \
+pub(crate) const SETTLED_XMIN: &str = "coalesce(nullif(split_part(obj_description(p.oid, 'pg_publication'), \
     concat('; xmin ', p.xmin, ' stands for '), 2), ''), p.xmin::text)";
 
 /// The first key of the advisory lock of [`announce`].
@@ -68,7 +68,18 @@ pub(crate) fn add_statement(publication: &str, has_patterns: bool) -> String {
     format!("DO {};", waljet_schema::dollar_quoted(&body))
 }
 
-/// A publication that `init` has created, and whose options nobody else has changed since.
+/// Returns the condition that `init` has created publication `p`, and that nobody else has changed its options since. The
+/// manual recommends another owner, so that change does not count. It leaves its `xmin` in `pg_shdepend`.
+fn is_own(slot: &str) -> String {
+    format!(
+        "(EXISTS (SELECT {}) OR {} AND p.pubinsert AND NOT p.pubdelete AND NOT p.pubtruncate AND EXISTS (SELECT FROM pg_shdepend s \
+           WHERE (s.classid, s.objid, s.deptype) = ('pg_publication'::regclass::oid, p.oid, 'o') AND s.xmin = p.xmin))",
+        slot_order::own_comment(slot),
+        slot_order::is_own("obj_description(p.oid, 'pg_publication')", slot)
+    )
+}
+
+/// A publication that is [waljet's own](is_own).
 struct OwnPublication {
     has_updates: bool,
     permits_updates: bool,
@@ -81,10 +92,10 @@ impl OwnPublication {
         let sql = format!(
             "SELECT p.pubupdate, {} AS is_safe, {SETTLED_XMIN} <> p.xmin::text AS has_note, \
              pg_has_role(p.pubowner, 'USAGE') AND NOT pg_is_in_recovery() AS may_alter \
-             FROM pg_publication p WHERE p.pubname = {} AND EXISTS (SELECT {})",
+             FROM pg_publication p WHERE p.pubname = {} AND {}",
             is_safe(!source.patterns.is_empty()),
             quote_literal(&source.publication),
-            slot_order::own_comment(&source.slot),
+            is_own(&source.slot),
         );
         Ok(control.rows("check what the publication may send", &sql).await?.first().map(|row| Self {
             has_updates: flag(row, "pubupdate"),
@@ -98,6 +109,21 @@ impl OwnPublication {
 /// Returns whether this role's `init` would remove updates for the sake of a table.
 pub(super) async fn may_remove(control: &ControlConnection, source: &SourceOptions) -> Result<bool, Fault> {
     Ok(OwnPublication::read(control, source).await?.is_some_and(|own| own.may_alter))
+}
+
+/// Adds or removes updates for `waljet serve`, whose relay reads the publication, once the tables' identities have changed.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub async fn follow_replica_identities(source: &SourceOptions) -> Result<(), Fault> {
+    let control = source.connect.acquire().await?;
+    let own = OwnPublication::read(&control, source).await?;
+    if let Some(own) = own.filter(|own| own.may_alter && own.has_updates != own.permits_updates) {
+        set_with_note(&control, source, own.permits_updates).await?;
+    }
+    control.keep_open();
+    Ok(())
 }
 
 /// Returns a warning if [`adjust`] has yet to add updates.
@@ -188,15 +214,21 @@ pub(super) async fn set_with_note(
 ) -> Result<(), Fault> {
     let (name, publication) = (quote_literal(&source.publication), &source.publication);
     let body = format!(
-        "DECLARE earlier text := (SELECT {SETTLED_XMIN} FROM pg_publication p WHERE p.pubname = {name} AND EXISTS (SELECT {})); \
+        "DECLARE earlier text := (SELECT {SETTLED_XMIN} FROM pg_publication p WHERE p.pubname = {name} AND {}); \
          BEGIN IF earlier IS NULL THEN RETURN; END IF; {} \
          EXECUTE (SELECT format('COMMENT ON PUBLICATION %I IS %L', pubname, concat({}, '; xmin ', xmin, ' stands for ', earlier)) \
            FROM pg_publication WHERE pubname = {name}); END",
-        slot_order::own_comment(&source.slot),
+        is_own(&source.slot),
         set_statement(publication, has_updates),
         slot_order::comment(&source.slot)
     );
-    control.rows(CONTEXT, &format!("DO {}", waljet_schema::dollar_quoted(&body))).await.map(drop)
+    control.rows(CONTEXT, &format!("DO {}", waljet_schema::dollar_quoted(&body))).await?;
+    if !has_updates {
+        let what = "a table lacks a replica identity, so the publication no longer sends updates: a row that its own \
+            transaction updates is published with its inserted values";
+        tracing::warn!(publication, "{what}");
+    }
+    Ok(())
 }
 
 /// Returns whether all relays that read the publication understand a note; `None` if no relay reads it.
@@ -256,17 +288,19 @@ pub(crate) async fn adjust(
     }
     let publication = &source.publication;
     let sql = set_statement(publication, wanted) + &slot_order::comment_statement(publication, &source.slot);
-    control.rows(CONTEXT, &sql).await?;
+    // A relay that starts meanwhile must find the publication and its checkpoint both changed, or neither.
+    control.rows(CONTEXT, &format!("BEGIN; {sql}")).await?;
     if let Some(old) = stored {
         // A checkpoint may lack a new table, or list a dropped one, so each entry is replaced by itself.
         let sql = format!(
             "UPDATE {CHECKPOINT_TABLE} SET publication = (SELECT string_agg(coalesce(new, entry), ' ' ORDER BY place) \
                FROM unnest(string_to_array(publication, ' ')) WITH ORDINALITY stored (entry, place) \
                LEFT JOIN unnest({old}, {}) change (old, new) ON old = entry) \
-             WHERE string_to_array(publication, ' ') && {old} RETURNING slot",
+             WHERE string_to_array(publication, ' ') && {old} RETURNING NULL",
             entries(&Published::read(control, source).await?)
         );
         control.value_as_owner(CONTEXT, &["checkpoint"], &sql).await?;
     }
+    control.rows(CONTEXT, "COMMIT").await?;
     Ok(is_outdated)
 }

@@ -11,7 +11,7 @@ use tracing::debug;
 use waljet_fault::{Action, Fault};
 use waljet_job::{Exit, Failure, Reporter, Shutdown};
 use waljet_pipeline::next_aligned_tick;
-use waljet_postgres::{Unread, set_up_new_tables};
+use waljet_postgres::{Unread, follow_replica_identities, set_up_new_tables};
 
 use super::{RelayService, has_other_tables, stopped_before_connecting, with_heartbeat};
 use crate::assemble::{Gap, assemble};
@@ -23,6 +23,8 @@ use crate::{RelayOptions, coverage};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether a dropped table is back.
 const DROPPED_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// How often `waljet serve` checks whether the tables of its patterns permit updates in the publication.
+const IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the checkpoint may take to list the tables of a comparison. Their records follow that list.
 const SETTLING_TIME: Duration = Duration::from_millis(1500);
 
@@ -97,11 +99,23 @@ impl RelayService<'_> {
     async fn compare_while_unsettled(&self, tables: &LiveTables) -> Infallible {
         // The result of the last comparison here, and its time.
         let (mut last, mut compared_at) = (tables.compared(), Instant::now());
-        let mut settled_at = compared_at + SETTLING_TIME;
+        let (mut settled_at, mut identities_at) = (compared_at + SETTLING_TIME, compared_at);
         loop {
             sleep_until(next_aligned_tick(CHECK_INTERVAL)).await;
             let (views, known, now) = (self.handle.views(), tables.compared(), Instant::now());
             let Compared { all, changes } = &*known;
+            // This shares the task of the setup below, which removes updates before it adds a table without a key.
+            if all.sets_up_tables
+                && all.outbox.has_patterns()
+                && !all.polls()
+                && views.is_reading()
+                && now >= identities_at
+            {
+                identities_at = now + IDENTITY_CHECK_INTERVAL;
+                if let Err(fault) = follow_replica_identities(&all.source).await {
+                    debug!(error = fault.summary(), "could not change what the publication sends");
+                }
+            }
             if !Arc::ptr_eq(&known, &last) || !views.is_at_work() {
                 (last, settled_at) = (Arc::clone(&known), now + SETTLING_TIME);
             }

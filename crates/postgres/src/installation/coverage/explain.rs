@@ -81,7 +81,7 @@ fn hidden(table: &TableName, role: &str, is_granted: bool) -> Fault {
     let what = format!("the events of table {table} wait: row-level security may hide its rows from role {role:?}");
     let grants = if is_granted { None } else { table.hint_select(Fault::new(PRIVILEGE, ""), role).hint };
     let grants = grants.map(|grants| format!("{grants} ")).unwrap_or_default();
-    Fault::new(ROW_SECURITY, what).hint(format!("{grants}ALTER ROLE {} BYPASSRLS;", quote_ident(role)))
+    Fault::new(ROW_SECURITY, what).hint(format!("as a superuser: {grants}ALTER ROLE {} BYPASSRLS;", quote_ident(role)))
 }
 
 /// Returns a fault for each of these new tables that will wait because row-level security applies to the relay's `role`,

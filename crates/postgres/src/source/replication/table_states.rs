@@ -15,6 +15,7 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::options::{SourceOptions, SourceTable, TableName};
 use crate::setup::publication::{Published, tables_of};
+use crate::setup::published_updates::SETTLED_XMIN;
 use crate::source::finder::FoundTables;
 use crate::sql::{quote_ident, quote_literal};
 
@@ -121,7 +122,7 @@ async fn migration_of(
          FROM pg_publication p JOIN pg_publication_rel e ON e.prpubid = p.oid JOIN pg_class c ON c.oid = e.prrelid \
            JOIN pg_type t ON t.oid = c.reltype JOIN pg_depend d ON d.classid = 'pg_type'::regclass AND d.objid = t.oid \
          WHERE p.pubname = {} AND e.prrelid = {oid} AND t.xmin = e.xmin AND d.xmin = e.xmin \
-           AND age(p.xmin) >= age(e.xmin) AND NOT row_security_active(c.oid)",
+           AND age(({SETTLED_XMIN})::xid) >= age(e.xmin) AND NOT row_security_active(c.oid)",
         quote_literal(xid.unwrap_or_default()),
         quote_literal(&source.publication)
     );
