@@ -127,7 +127,9 @@ def test_two_modules_move_one_after_the_other(team: Team, way: str) -> None:
         team.run(commands[0])
         team.start(commands[1])
     elif way == "both tables named":
-        statement = re.search(r"ALTER PUBLICATION .*?;", refusal(team, init))
+        warned = team.start(init)
+        assert warned.wait() == 0
+        statement = re.search(r"ALTER PUBLICATION .*?;", warned.log.read_text())
         assert statement
         team.sql(statement[0])
         team.run(init)
