@@ -389,8 +389,9 @@ pub const CODES: &[(Code, &str)] = &[
         ROWS_LOST,
         "Rows of an outbox table were removed before the relay could read them, so their events are lost. Either they \
          were deleted while a new table waited for its setup, or their table was dropped while no slot had its events. \
-         The relay continues with all other events. Only your service can write these events again. Set up a tenant's \
-         table in the migration that creates it, and run `waljet wait --no-follow` before you drop one.",
+         The relay continues with all other events, and `waljet status` lists the loss. Only your service can write \
+         these events again. Set up a tenant's table in the migration that creates it, and run \
+         `waljet wait --no-follow` before you drop one.",
     ),
     (
         POLL_START,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, Notify, watch};
 use tracing::info;
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::log_fault;
 use waljet_postgres::error::TABLE_MISSING;
 use waljet_postgres::{ConnectOptions, FoundTables, TableChanges, TableFinder};
 
@@ -104,6 +105,11 @@ impl LiveTables {
         }
         if !is_first && before.all.source.patterns.matched != all.source.patterns.matched {
             info!(tables = all.outbox.tables.len(), "the outbox tables have changed");
+        }
+        // That is routine for a new tenant. At the start, the checks report it.
+        let waiting = changes.unread.iter().zip(coverage::faults(all, changes));
+        for (_, (_, fault)) in waiting.filter(|(table, _)| !is_first && !before.changes.unread.contains(table)) {
+            log_fault!(info, fault, "leaving a table out");
         }
         Ok(self.options())
     }

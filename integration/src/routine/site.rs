@@ -313,6 +313,16 @@ impl Site {
         Ok(())
     }
 
+    /// Waits until `waljet status` succeeds. After a catch-up, the events arrive before the relay is ready again.
+    pub async fn until_healthy(&self) -> Result<()> {
+        wait_for("a good status", LIMIT, async || {
+            let CliOutput { code, out, err } = self.waljet(&[], &["status"]).await?;
+            ensure!(code == 0, "{out}{err}");
+            anyhow::Ok(true)
+        })
+        .await
+    }
+
     /// Runs `waljet wait` for the events so far, because the load never ends.
     pub(super) async fn wait(&mut self) -> Result<()> {
         self.expect_exit(&["wait", "--no-follow"], 0).await

@@ -294,7 +294,7 @@ async fn init_follows_the_replica_identity_in_its_own_publication_without_a_catc
     ensure!(sends_updates(&rig).await?);
     rig.set("outbox.table", "second")?;
     fails(&rig, &["init"], 1, "publication-table").await?.fix(&rig).await?;
-    sql_on(&rig, "UPDATE second SET payload = ''").await?;
+    sql_on(&rig, "ALTER PUBLICATION waljet ADD TABLE second; UPDATE second SET payload = ''").await?;
     ensure!(sends_updates(&rig).await?);
     rig.set("outbox.table", "outbox")?;
 

@@ -27,7 +27,7 @@ async fn is_followed(mut rig: Rig) -> Result<()> {
         let tail = &tail;
         async move {
             wait_for(&format!("{wanted} lines"), LIMIT, async || {
-                let found = tail.log().lines().filter(|line| line.starts_with('{')).count();
+                let found = tail.log().lines().filter(|line| line.starts_with(r#"{"sequence""#)).count();
                 ensure!(found == wanted, "{found} lines:\n{}", tail.log());
                 Ok::<_, anyhow::Error>(true)
             })

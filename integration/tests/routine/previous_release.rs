@@ -6,8 +6,8 @@ mod long {
 
     use anyhow::{Context, Result, ensure};
     use waljet_integration::routine::{Site, Variant};
-    use waljet_integration::{options, seed, until_true};
-    use waljet_testbed::Pair;
+    use waljet_integration::{LIMIT, options, seed};
+    use waljet_testbed::{Pair, wait_for};
 
     use crate::routine::copies::kill_during_a_copy;
     use crate::routine::{POLLING, SLOT};
@@ -81,8 +81,10 @@ mod long {
                     site.load_flows().await?;
                 } else if !site.rig.polls() {
                     // The catch-up of the previous release waits for the writer.
-                    let waits = "SELECT FROM pg_stat_activity WHERE usename = 'relay' AND wait_event = 'transactionid'";
-                    until_true(&site.rig, &format!("EXISTS ({waits})")).await?;
+                    wait_for("the catch-up to wait", LIMIT, async || {
+                        site.log().contains("waiting for another session")
+                    })
+                    .await?;
                 }
                 site.stop_relay().await?;
                 switch(site, direction, previous, &[]).await?;
@@ -116,14 +118,14 @@ mod long {
         };
         site.write(&table, 2).await?;
         site.settle().await?;
-        site.expect_exit(&["status"], 0).await?;
+        site.until_healthy().await?;
 
         // What the previous release has recorded after a rollback must suit the next upgrade.
         site.stop_relay().await?;
         site.write(&table, 2).await?;
         switch(site, Direction::Upgrade, previous, &[]).await?;
         site.settle().await?;
-        site.expect_exit(&["status"], 0).await?;
+        site.until_healthy().await?;
         ensure!(site.findings.is_empty(), "{}", site.findings.join("\n"));
         site.check_no_dead_letter().await
     }
