@@ -5,7 +5,7 @@ use waljet_testbed::wait_for;
 
 use super::site::UNCHANGED;
 use super::{OpenTransaction, Series, Site};
-use crate::{LIMIT, PrintedFault, until_true};
+use crate::{LIMIT, until_true};
 
 const OUR_TABLE: &str =
     concat!(include_str!("../../../migrations/0001_outbox.up.sql"), "ALTER TABLE outbox RENAME TO template");
@@ -212,8 +212,9 @@ impl Site {
         self.named.push(table.clone());
         self.configure()?;
         let mut init = self.try_init(&[]).await?;
-        if let Ok(unpublished) = PrintedFault::find(&init.err, "publication-table") {
-            unpublished.fix(&self.rig).await?;
+        // A warning has the statement that publishes the table.
+        if let Some(statement) = init.err.lines().find_map(|line| line.get(line.find("ALTER PUBLICATION")?..)) {
+            self.sql(statement).await?;
             init = self.try_init(&[]).await?;
         }
         let expected = if rows > 0 { 2 } else { 0 };
