@@ -300,7 +300,7 @@ async fn a_role_that_may_not_read_the_table_gets_the_grant_as_a_hint_and_continu
     rig.init().await?;
     let client = connect(&rig.postgres.url()).await?;
     let grants = "CREATE ROLE relay LOGIN REPLICATION; GRANT USAGE ON SCHEMA waljet TO relay;
-                  GRANT SELECT, INSERT, UPDATE ON waljet.checkpoint TO relay";
+                  GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA waljet TO relay";
     client.batch_execute(grants).await?;
     rig.set("postgres.url", &rig.postgres.url().replace("postgres@", "relay@"))?;
     let checked = String::from_utf8(rig.waljet(&["check"]).await?.stdout)?;
