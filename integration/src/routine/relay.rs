@@ -16,6 +16,8 @@ const STARTING: &str = "starting";
 
 /// The message about a check at the start.
 const CHECK_WARNS: &str = "check warns";
+/// Repeats a warning of the checks about the partitioned table, at its first row.
+const MOVES_ARE_UNKNOWN: &str = "a row that an UPDATE moves to another partition is published again";
 
 pub(super) struct Relay {
     pub(super) process: Program,
@@ -106,7 +108,7 @@ impl Relay {
             self.inspected += 1;
             let entry: Value = serde_json::from_str(line).unwrap_or_default();
             let is_known = entry["message"] == CHECK_WARNS && known.contains(&entry["check"].to_string());
-            if entry["level"] != "INFO" && !is_known {
+            if entry["level"] != "INFO" && !is_known && entry["message"] != MOVES_ARE_UNKNOWN {
                 signs.push(format!("the relay has logged {}", line.trim_end()));
             }
             if entry["message"] == STARTING {

@@ -50,6 +50,9 @@ impl PolledDatabase {
 
     pub(super) async fn has_other_tables(&self, looks_again: bool) -> bool {
         let Some(finder) = &self.finder else { return false };
+        if looks_again && self.has_replaced_table().await {
+            return true;
+        }
         if looks_again && finder.find().await.is_err() {
             return false;
         }
@@ -58,6 +61,19 @@ impl PolledDatabase {
             state.followed.as_ref().is_some_and(|known| !known.found.source.reads_same_tables(&now.source));
         state.is_continued = has_others;
         has_others
+    }
+
+    /// Returns whether a polled name now has another table. The rows that a round has just counted then seem to be gone,
+    /// and the next connection finds them in the old table.
+    async fn has_replaced_table(&self) -> bool {
+        let tables = self.state().tables.clone();
+        let known: Vec<Oid> = tables.iter().map(|open| open.layout.table).collect();
+        let sql = format!(
+            "SELECT FROM {} listed WHERE oid <> ALL ({}) LIMIT 1",
+            TableName::listed(tables.iter().map(|open| &open.table.name)),
+            oid_array(&known)
+        );
+        self.own_rows("look for replaced tables", &sql).await.is_ok_and(|rows| !rows.is_empty())
     }
 
     pub(super) fn note_copied(&self, end: Lsn) {
