@@ -57,7 +57,8 @@ struct SchemaOwner {
 impl Part {
     /// Returns the query for [`State::read`]: one row with one text.
     ///
-    /// It reads only the catalogue. So it needs no privilege, and runs no code of the schema's owner.
+    /// It reads only the catalogue. So it needs no privilege, and runs no code of the schema's owner. Every command runs it,
+    /// so it finds each object by its name: the catalogue has no index on the schema alone.
     ///
     /// A feature that an older program would get wrong marks its first use with a function `waljet.PART_uses_FEATURE`,
     /// whose body names the release that has introduced it. The mark of an unfinished backfill is left to the relay.
@@ -67,13 +68,13 @@ impl Part {
             "SELECT concat((
                 SELECT concat('{USES}', feature, ' ', release, ' ')
                 FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace,
-                    substring(proname::text FROM '^{}_uses_([a-z0-9_]+)$') feature,
+                    substring(proname::text FROM '^{name}_uses_([a-z0-9_]+)$') feature,
                     substring(prosrc FROM '''([0-9]{{1,9}}[.][0-9]{{1,9}}[.][0-9]{{1,9}})''') release
-                WHERE nspname = 'waljet' AND feature IS NOT NULL AND release IS NOT NULL
+                WHERE nspname = 'waljet' AND proname LIKE '{name}_uses_%' AND feature IS NOT NULL AND release IS NOT NULL
                     AND NOT starts_with(proname::text, 'relay_uses_backfill_')
                 ORDER BY string_to_array(release, '.')::integer[] DESC, feature LIMIT 1), ({}))",
-            self.name,
-            self.version_query()
+            self.version_query(),
+            name = self.name
         )
     }
 
@@ -89,7 +90,7 @@ impl Part {
         let Self { name, marks, .. } = self;
         format!(
             "WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
-            objects AS (
+            objects AS NOT MATERIALIZED (
                 SELECT proname AS name, proowner AS owner, prosrc AS body
                 FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
                 UNION ALL SELECT relname, relowner, ''

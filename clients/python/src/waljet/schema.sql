@@ -85,7 +85,7 @@ DECLARE part_state text; installed integer; is_owner boolean;
 path constant text := current_setting('search_path'); BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
 part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
-            objects AS (
+            objects AS NOT MATERIALIZED (
                 SELECT proname AS name, proowner AS owner, prosrc AS body
                 FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
                 UNION ALL SELECT relname, relowner, ''
@@ -470,7 +470,7 @@ DECLARE part_state text; installed integer; is_owner boolean;
 path constant text := current_setting('search_path'); BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
 part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
-            objects AS (
+            objects AS NOT MATERIALIZED (
                 SELECT proname AS name, proowner AS owner, prosrc AS body
                 FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
                 UNION ALL SELECT relname, relowner, ''
@@ -2266,7 +2266,7 @@ DECLARE part_state text; installed integer; is_owner boolean;
 path constant text := current_setting('search_path'); BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
 part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
-            objects AS (
+            objects AS NOT MATERIALIZED (
                 SELECT proname AS name, proowner AS owner, prosrc AS body
                 FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
                 UNION ALL SELECT relname, relowner, ''
@@ -3242,7 +3242,7 @@ DECLARE part_state text; installed integer; is_owner boolean;
 path constant text := current_setting('search_path'); BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
 part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
-            objects AS (
+            objects AS NOT MATERIALIZED (
                 SELECT proname AS name, proowner AS owner, prosrc AS body
                 FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
                 UNION ALL SELECT relname, relowner, ''

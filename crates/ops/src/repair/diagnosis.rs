@@ -20,6 +20,7 @@ use waljet_pipeline::error::PUBLICATION_CHANGED;
 use waljet_pipeline::journal::Holes;
 use waljet_pipeline::restore::refill_gap;
 use waljet_postgres::SharedControlConnection;
+use waljet_postgres::Steps;
 use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING};
 use waljet_postgres::installation::Installation;
 use waljet_postgres::timers::Timers;
@@ -47,7 +48,7 @@ const REPEATS_AFTER_CRASH: &str = "if the relay had crashed, the events since it
 /// Plans the steps for the relay. Fails on a fault that no repair can fix, such as an unreachable server.
 pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
     Box::pin(async move {
-        let relay = &config.relay;
+        let (relay, _steps) = (&config.relay, Steps::begin());
         let mut repair = Repair::default();
         Box::pin(repair.check_cluster(config)).await;
         if repair.only_confirms {
