@@ -107,6 +107,9 @@ pub(super) async fn continued(
 ///
 /// The table's row type is rewritten by a rename, and not by a `GRANT`. A row from a savepoint has its own transaction id,
 /// but a command id between those of the two statements. An update erases both signs, which leaves the `xid` column.
+///
+/// Without that column, the table's very first row must still be in its place. The statistics come seconds late, so they
+/// only rule out that a `VACUUM` has given this place to a later row.
 async fn migration_of(
     control: &ControlConnection,
     source: &SourceOptions,
@@ -130,7 +133,11 @@ async fn migration_of(
     let [migration, created, added] = ["migration", "created", "added"].map(|name| quote_literal(text(&row, name)));
     let after_update = match xid.filter(|_| flag(&row, "has_xid")) {
         Some(xid) => format!("{}::xid = {migration}::xid", quote_ident(xid)),
-        None => flag(&row, "is_updated").to_string(),
+        None => format!(
+            "{} OR tableoid NOT IN (SELECT tableoid FROM {} WHERE ctid = '(0,1)')",
+            flag(&row, "is_updated"),
+            table.quoted()
+        ),
     };
     let sql = format!(
         "SET LOCAL lock_timeout = 200; SELECT FROM {} WHERE age(xmin) >= age({migration}::xid) \
