@@ -106,6 +106,8 @@ async fn a_tenants_event_has_its_committed_values_until_a_tenant_lacks_a_replica
             succeeds(&rig, &["init"]).await?;
         }
         status_says(&rig, 0, "").await?;
+        let check = run_cli(&rig, &["check"]).await?;
+        ensure!(check.code == 0 && check.out.contains("table t_b.outbox has no replica identity"), "{}", check.out);
         sql_on(&rig, &save_twice("t_b")).await?;
         has(&rig, &[("t_a", &[1]), ("t_gone", &[1]), ("t_b", &[0])]).await?;
 

@@ -22,7 +22,7 @@ use crate::options::SourceOptions;
 use crate::setup::publication::{Published, has_identity};
 use crate::setup::risks::REPLICA_IDENTITY;
 use crate::setup::slot_order;
-use crate::sql::{array_literal, quote_ident, quote_literal};
+use crate::sql::{NO_JIT, array_literal, quote_ident, quote_literal};
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 
 const CONTEXT: &str = "change what the publication sends";
@@ -126,17 +126,33 @@ pub async fn follow_replica_identities(source: &SourceOptions) -> Result<(), Fau
     Ok(())
 }
 
-/// Returns a warning if [`adjust`] has yet to add updates.
-pub(crate) async fn postponed(control: &ControlConnection, source: &SourceOptions) -> Result<Option<Check>, Fault> {
+/// Returns a warning if the publication lacks updates that some table permits: [`adjust`] has yet to add them, or another
+/// table has no replica identity.
+pub(crate) async fn lacking(control: &ControlConnection, source: &SourceOptions) -> Result<Option<Check>, Fault> {
     let publication = &source.publication;
-    Ok(OwnPublication::read(control, source).await?.filter(|own| own.permits_updates && !own.has_updates).map(|_| {
-        let what = format!(
-            "publication {publication:?} does not publish updates, so a row that its own transaction updates is \
-             published with its inserted values"
+    let Some(own) = OwnPublication::read(control, source).await?.filter(|own| !own.has_updates) else {
+        return Ok(None);
+    };
+    let hint = if own.permits_updates {
+        hint!("once a relay of this release is running, run {} as the publication's owner", Init)
+    } else {
+        let sql = format!(
+            "SELECT min(name) FILTER (WHERE NOT has_identity) AS name FROM (SELECT prrelid::regclass::text AS name, \
+               {} AS has_identity FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE pubname = {}) tables \
+             HAVING bool_or(has_identity) AND NOT bool_and(has_identity)",
+            has_identity("prrelid"),
+            quote_literal(publication)
         );
-        let hint = hint!("once a relay of this release is running, run {} as the publication's owner", Init);
-        Check::warning(format!("publication {publication:?}"), what, hint)
-    }))
+        let Some(row) = control.rows("check the replica identities", &format!("{NO_JIT} {sql}")).await?.pop() else {
+            return Ok(None);
+        };
+        hint!("table {} has no replica identity; give it a primary key, and then run {}", text(&row, "name"), Init)
+    };
+    let what = format!(
+        "publication {publication:?} does not publish updates, so a row that its own transaction updates is published \
+         with its inserted values"
+    );
+    Ok(Some(Check::warning(format!("publication {publication:?}"), what, hint)))
 }
 
 /// Returns the query for the tables and partitions whose `UPDATE` PostgreSQL rejects because of the publication. Unlike
@@ -177,7 +193,7 @@ fn select_rejected(version: u32, publication: &str) -> String {
 /// Returns a warning if PostgreSQL rejects an `UPDATE` of a table because the publication sends updates.
 pub(crate) async fn rejected(control: &ControlConnection, source: &SourceOptions) -> Result<Option<Check>, Fault> {
     let publication = &source.publication;
-    let sql = format!("SET LOCAL jit = off; {}", select_rejected(control.version, publication));
+    let sql = format!("{NO_JIT} {}", select_rejected(control.version, publication));
     let rows = control.rows("check the replica identities", &sql).await?;
     let Some(first) = rows.first() else { return Ok(None) };
     let others = if rows.len() > 1 { format!(" and {} more", rows.len() - 1) } else { String::new() };

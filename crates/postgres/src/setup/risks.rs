@@ -45,7 +45,7 @@ pub fn read(options: &SourceOptions) -> BoxFuture<'_, Result<Risks, Fault>> {
                 risks.remarks.push(patroni::check(&control, options, slot.as_ref(), has_patroni_copy));
             }
             risks.problems.extend(published_updates::rejected(&control, options).await?);
-            risks.remarks.extend(published_updates::postponed(&control, options).await?);
+            risks.remarks.extend(published_updates::lacking(&control, options).await?);
             for children in ChildTables::read(&control, options).await? {
                 let list =
                     if children.have_rows || children.are_routed { &mut risks.problems } else { &mut risks.remarks };
