@@ -16,7 +16,7 @@ use waljet_relay::coverage;
 use crate::cache::{Cache, RefreshSchedule, SampleReader};
 use crate::metrics::{Families, Metric};
 use crate::overview::{self, Problem};
-use crate::status::{NOT_CLEANED_UP, problems_of_outbox, recent_unsent_rows};
+use crate::status::{NOT_CLEANED_UP, NOT_COPIED, problems_of_outbox, recent_unsent_rows};
 
 /// The pause between two checks. `WaljetProblem` waits for several of them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
@@ -44,7 +44,11 @@ impl ProblemTracker {
     pub fn write_metrics(&self, relay: &StatusViews, text: &mut String) {
         let mut families = Families::new(&METRICS);
         families.add(&[("part", "outbox"), ("state", NOT_CLEANED_UP)], &u32::from(relay.has_cleanup_fault()));
-        if relay.snapshot().pipeline.ready
+        let status = relay.snapshot();
+        if status.copy_fault.is_some() {
+            families.add(&[("part", "outbox"), ("state", NOT_COPIED)], &1);
+        }
+        if status.pipeline.ready
             && let Some(last) = self.started().last()
             && let Ok(counts) = &last.result
         {

@@ -46,6 +46,8 @@ pub const STANDBY_TOO: &str = "standby=ok";
 
 /// The state of the problem that the last cleanup has failed.
 pub(crate) const NOT_CLEANED_UP: &str = "not cleaned up";
+/// The state of a new table whose first rows the relay cannot read.
+pub(crate) const NOT_COPIED: &str = "not copied";
 
 /// The timeout for optional database reads: the admission check, failed events and given-up events. An unreachable
 /// database is reported as a separate problem.
@@ -380,7 +382,8 @@ fn of_running_relay(relay: RunningRelay, from: String) -> OperationOutcome<Statu
     let mut problems = Vec::from_iter(relay.details.holes.as_ref().map(overview::of_holes));
     problems.extend(overview::of_dead_letters(letters.dead, letters.parked));
     problems.extend(relay.details.parts.iter().filter_map(overview::of_colocated_part));
-    problems.extend(relay.clean_up_fault().map(outbox::failed_clean_up));
+    problems.extend(relay.fault("clean_up_fault").map(outbox::failed_clean_up));
+    problems.extend(relay.fault("copy_fault").map(outbox::failed_copy));
     let answer = StatusResponse::Relay(Box::new(relay));
     let outcome = OperationOutcome::of(StatusReport::of_relay(from, answer, problems));
     if has_gap { OperationOutcome { exit: Exit::Gap, ..outcome } } else { outcome }

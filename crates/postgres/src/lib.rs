@@ -44,8 +44,8 @@ pub use connect::steps::Steps;
 pub use connect::url_list::split_urls;
 pub use error::CODES;
 pub use options::{
-    Messages, Moment, NewTable, Patterns, Pending, PolledTable, Rejection, SourceOptions, SourceTable, TableChanges,
-    TableName, TablePattern, Unread,
+    Messages, Moment, NewTable, Patterns, Pending, PolledTable, Rejection, RenamedTable, SourceOptions, SourceTable,
+    TableChanges, TableName, TablePattern, Unread,
 };
 pub use outbox::candidates::{by_shape, event_tables, outbox_tables};
 pub use outbox::clean_up_lock::CleanUpLock;

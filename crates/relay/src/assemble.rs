@@ -182,6 +182,7 @@ fn assemble_with<S: ChangeSource>(
         idle: Mutex::new(None),
         cleanup_blocker: Mutex::new(None),
         clean_up_fault: Mutex::new(None),
+        copy_fault: Mutex::new(None),
         journal: recorder.as_ref().map(Recorder::view),
         holder: recorder.as_ref().and_then(Recorder::cache).map(Cache::holder),
         late_reader: recorder.as_ref().and_then(Recorder::cache).map(Cache::late_reader),

@@ -12,18 +12,12 @@ use waljet_fault::Fault;
 use waljet_postgres::installation::coverage::{self, Coverage, explain};
 use waljet_postgres::{TableChanges, TableName, Unread};
 
-use crate::{Call, CheckpointStore, RelayOptions, patterns};
-
-/// Returns whether tables can come and go. A relay with only one table has nothing to continue with.
-pub fn applies(config: &RelayOptions) -> bool {
-    config.checkpoint.store == CheckpointStore::Postgres
-        && (config.outbox.configured().count() > 1 || config.outbox.has_patterns())
-}
+use crate::{Call, RelayOptions, patterns};
 
 /// Finds the tables that were added or dropped, and changes nothing.
 pub fn read(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
     Box::pin(async move {
-        if !applies(config) {
+        if !config.tables_may_change() {
             return Ok(TableChanges::default());
         }
         new_tables::check(config, Coverage::read(&config.source).await?.changes).await
@@ -41,9 +35,9 @@ pub fn update(config: &RelayOptions) -> Call<'_, Result<TableChanges, Fault>> {
 
 /// Returns the names of the tables that were dropped before the relay had passed their last rows.
 pub fn dropped_too_early(config: &RelayOptions) -> Call<'_, Result<Vec<String>, Fault>> {
-    Box::pin(
-        async move { if applies(config) { coverage::dropped_too_early(&config.source).await } else { Ok(Vec::new()) } },
-    )
+    Box::pin(async move {
+        if config.tables_may_change() { coverage::dropped_too_early(&config.source).await } else { Ok(Vec::new()) }
+    })
 }
 
 /// Returns the options with only the tables that can be read now.
@@ -97,7 +91,7 @@ pub fn without(config: &RelayOptions, changes: &TableChanges, reasons: &[Unread]
 }
 
 /// Returns the options for only some of the tables.
-pub(crate) fn only(config: &RelayOptions, is_kept: impl Fn(&TableName) -> bool) -> RelayOptions {
+pub fn only(config: &RelayOptions, is_kept: impl Fn(&TableName) -> bool) -> RelayOptions {
     let others = config.source.tables.iter().filter(|table| !is_kept(&table.name));
     let unread = others.map(|table| (table.name.clone(), Unread::Undecided)).collect();
     let pending = config.source.changes.pending.clone();

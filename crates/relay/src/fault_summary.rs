@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use waljet_fault::{Fault, Hint};
+use waljet_postgres::ServerError;
 
 /// A fault as the status shows it. Scripts rely on the member names.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -13,6 +14,17 @@ pub struct FaultSummary {
     pub message: String,
     /// How to fix it.
     pub hint: Option<Hint>,
+}
+
+impl FaultSummary {
+    /// Omits the detail of a server error. It can quote a row, and the status is readable without a token.
+    pub(crate) fn without_row_values(fault: &Fault) -> Self {
+        let mut summary = Self::from(fault);
+        if let Some(error) = ServerError::of(fault) {
+            summary.message = format!("{}: {}", fault.message, error.message);
+        }
+        summary
+    }
 }
 
 impl From<&Fault> for FaultSummary {

@@ -1,6 +1,7 @@
 //! Gives a running relay the [first rows](waljet_pipeline::tables) of its new tables. They are the rows that a catch-up
 //! would publish, in the same order.
 
+mod failures;
 mod published;
 
 use std::collections::HashSet;
@@ -15,6 +16,7 @@ use waljet_postgres::error::TABLE_MISSING;
 use waljet_postgres::installation::coverage::note_copy_begun;
 use waljet_postgres::{SourceOptions, TableFinder, TableName, TableRows, first_rows};
 
+pub(crate) use self::failures::FailedCopies;
 use crate::catch_up::row_filters::{RowFilters, narrow};
 use crate::live_tables::LiveTables;
 use crate::{RelayOptions, coverage};
@@ -33,6 +35,26 @@ impl LiveTables {
         Ok(only)
     }
 
+    async fn read_rows(&self, tables: &[Oid], range: Option<SnapshotRange<'_>>) -> Result<TableCopy, Fault> {
+        let only = Box::new(self.only(tables)?);
+        let config = Box::new(only.with_existing_columns().await?);
+        let mut filters = RowFilters::read(&config, Compare::Unconfirmed).await?.conditions;
+        match range.zip(config.source.polled.as_ref()) {
+            Some((range, polled)) => narrow(&mut filters, polled.iter().map(|table| Some(table.is_in(range)))),
+            None => narrow(&mut filters, first_rows::row_filters(&config.source).await?),
+        }
+        // This may take long, so it is left out of the last part of a polled copy, for which rounds wait.
+        let is_first = range.is_none_or(|range| range.after.is_none());
+        let published = if is_first { published::find(&config, &filters).await? } else { IdSet::default() };
+        let mut rows = Vec::new();
+        for ((table, name), filter) in config.tables().zip(filters) {
+            let (sequence, created_at) = (table.columns.sequence.clone(), table.columns.created_at.clone());
+            rows.push(TableRows { table: name.clone(), sequence, created_at, stored: None, filter });
+        }
+        let copy = Box::pin(first_rows::read(&self.connect, &rows, tables)).await?;
+        Ok(TableCopy { rows: published::leave_out(&config, published, copy.rows), ..copy })
+    }
+
     /// Returns the options for a statement about the relay's own tables.
     fn own_tables(&self) -> SourceOptions {
         let source = &self.options().source;
@@ -47,23 +69,9 @@ impl FirstRows for LiveTables {
 
     fn read<'a>(&'a self, tables: &'a [Oid], range: Option<SnapshotRange<'a>>) -> Call<'a, TableCopy> {
         Box::pin(async move {
-            let only = Box::new(self.only(tables)?);
-            let config = Box::new(only.with_existing_columns().await?);
-            let mut filters = RowFilters::read(&config, Compare::Unconfirmed).await?.conditions;
-            match range.zip(config.source.polled.as_ref()) {
-                Some((range, polled)) => narrow(&mut filters, polled.iter().map(|table| Some(table.is_in(range)))),
-                None => narrow(&mut filters, first_rows::row_filters(&config.source).await?),
-            }
-            // This may take long, so it is left out of the last part of a polled copy, for which rounds wait.
-            let is_first = range.is_none_or(|range| range.after.is_none());
-            let published = if is_first { published::find(&config, &filters).await? } else { IdSet::default() };
-            let mut rows = Vec::new();
-            for ((table, name), filter) in config.tables().zip(filters) {
-                let (sequence, created_at) = (table.columns.sequence.clone(), table.columns.created_at.clone());
-                rows.push(TableRows { table: name.clone(), sequence, created_at, stored: None, filter });
-            }
-            let copy = Box::pin(first_rows::read(&self.connect, &rows, tables)).await?;
-            Ok(TableCopy { rows: published::leave_out(&config, published, copy.rows), ..copy })
+            let copy = self.read_rows(tables, range).await;
+            self.failed_copies.note(tables, copy.as_ref().err());
+            copy
         })
     }
 

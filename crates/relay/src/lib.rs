@@ -40,6 +40,7 @@ pub mod preflight;
 pub mod process_state;
 pub mod readers;
 mod readiness;
+mod renames;
 pub mod replay;
 mod replay_handshake;
 pub mod retention;

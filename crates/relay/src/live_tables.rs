@@ -12,6 +12,7 @@ use waljet_pipeline::log_fault;
 use waljet_postgres::error::TABLE_MISSING;
 use waljet_postgres::{ConnectOptions, FoundTables, TableChanges, TableFinder};
 
+use crate::first_rows::FailedCopies;
 use crate::{Call, CheckpointStore, RelayOptions, coverage, patterns};
 
 /// How often a comparison is repeated at once because a table was dropped during it.
@@ -37,6 +38,7 @@ pub(crate) struct LiveTables {
     options: watch::Sender<Arc<RelayOptions>>,
     found: watch::Sender<Arc<FoundTables>>,
     position_wanted: Notify,
+    pub(crate) failed_copies: FailedCopies,
 }
 
 impl LiveTables {
@@ -58,6 +60,7 @@ impl LiveTables {
             options: watch::Sender::new(Arc::new(config.clone())),
             found: watch::Sender::new(found(config)),
             position_wanted: Notify::new(),
+            failed_copies: FailedCopies::default(),
         }))
     }
 
@@ -76,7 +79,7 @@ impl LiveTables {
     ///
     /// Any fault of the comparison, or the reason why a table waits if no other one is left.
     pub(crate) async fn compare(&self) -> Result<Arc<RelayOptions>, Fault> {
-        if !coverage::applies(&self.configured) {
+        if !self.configured.tables_may_change() {
             // A migration may have replaced the only table. The source finds that out, and needs no records.
             return Ok(self.options());
         }
@@ -106,6 +109,9 @@ impl LiveTables {
         if !is_first && before.all.source.patterns.matched != all.source.patterns.matched {
             info!(tables = all.outbox.tables.len(), "the outbox tables have changed");
         }
+        for table in all.source.renamed.iter().filter(|table| !before.all.source.renamed.contains(table)) {
+            info!(table = %table.configured, name = %table.present, "a table was renamed, and is read under its new name");
+        }
         // That is routine for a new tenant. At the start, the checks report it.
         let waiting = changes.unread.iter().zip(coverage::faults(all, changes));
         for (_, (_, fault)) in waiting.filter(|(table, _)| !is_first && !before.changes.unread.contains(table)) {
@@ -117,6 +123,7 @@ impl LiveTables {
     async fn read(&self) -> Result<Compared, Fault> {
         let mut configured = Box::new(self.configured.clone());
         configured.source.connect = self.connect.clone();
+        configured.source.renamed.clone_from(&self.compared().all.source.renamed);
         let mut attempts = 0;
         loop {
             attempts += 1;

@@ -17,7 +17,7 @@ use crate::broker::NatsStreamView;
 use crate::checkpoint::{self, RelayCheckpointStore};
 use crate::dead_letters::RelayDeadLetters;
 use crate::journal::{self, Restore};
-use crate::{Call, RelayOptions, coverage, durables};
+use crate::{Call, RelayOptions, durables};
 
 /// How much is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub fn observe(config: &RelayOptions, depth: Depth) -> Call<'_, Facts> {
         // Tables that come and go are no change of the publication.
         if let (Fact::Known(now), Some(Some(stored))) =
             (&mut facts.publication, facts.checkpoint.known().map(|stored| &stored.publication))
-            && coverage::applies(config)
+            && config.tables_may_change()
             && publication::has_same_covered_tables(source, stored, now)
         {
             now.clone_from(stored);

@@ -128,7 +128,7 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
                 let fault = explain_foreign_key(fault);
                 // The relay's readiness already reports an outage.
                 if !fault.code.is_outage() {
-                    views.set_cleanup_fault(Some(without_row_values(&fault)));
+                    views.set_cleanup_fault(Some(FaultSummary::without_row_values(&fault)));
                 }
                 // The cleanup is retried at each interval, but the same fault is logged only once.
                 if last_logged_code.replace(fault.code) != Some(fault.code) {
@@ -147,15 +147,6 @@ fn explain_foreign_key(fault: Fault) -> Fault {
         return fault;
     }
     fault.hint("drop that foreign key, give it ON DELETE CASCADE or ON DELETE SET NULL, or unset retention.mode")
-}
-
-/// Omits the detail of a server error. It can quote a row, and the status is readable without a token.
-fn without_row_values(fault: &Fault) -> FaultSummary {
-    let mut summary = FaultSummary::from(fault);
-    if let Some(error) = ServerError::of(fault) {
-        summary.message = format!("{}: {}", fault.message, error.message);
-    }
-    summary
 }
 
 /// Trims the journal when the service, or its own cleanup job, deletes the rows. Otherwise it would grow forever.

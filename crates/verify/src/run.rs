@@ -99,7 +99,7 @@ async fn read_and_compare(
     if let Some(fault) = waljet_relay::coverage::first_waiting(config, &config.source.changes) {
         report.doubts.push(waljet_fault::hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
     }
-    if waljet_relay::coverage::applies(config) && matches!(against, Against::Own) {
+    if config.tables_may_change() && matches!(against, Against::Own) {
         if config.polls() && Box::pin(has_unrecorded_loss(&config.source)).await? {
             report.doubts.push("a table was dropped with rows that may not have been published".into());
         }

@@ -74,7 +74,7 @@ steps! {
     NamedTableWithRows,
     /// A tenant gets another name that matches the pattern.
     RenameTenant,
-    /// A named table gets another name during a deployment, also in the configuration.
+    /// A named table gets another name, and the configuration follows with a deployment.
     RenameNamedTable,
     /// A new table takes the place of a tenant's.
     ReplaceTenant,
@@ -102,8 +102,7 @@ impl Step {
     /// Returns the steps that the manual allows in a variant.
     #[must_use]
     pub fn all(variant: Variant) -> Vec<Self> {
-        let needs_slot = |step: &Self| matches!(step, Self::TenantThatDeletesRows | Self::RenameNamedTable);
-        Self::ALL.iter().copied().filter(|step| !(variant.polls && needs_slot(step))).collect()
+        Self::ALL.iter().copied().filter(|step| !(variant.polls && *step == Self::TenantThatDeletesRows)).collect()
     }
 
     /// Returns whether PostgreSQL itself makes the step wait for all open transactions, as it does for a new slot.

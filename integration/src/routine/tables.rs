@@ -263,12 +263,13 @@ impl Site {
 
     pub(super) async fn rename_named(&mut self) -> Result<()> {
         let table = self.take_named().await?;
-        self.stop_relay().await?;
         let renamed = self.rename(table, "module").await?;
+        self.load_flows().await?;
+        self.expect_exit(&["status"], 0).await?;
         self.named.push(renamed);
         self.configure()?;
-        self.start_relay()?;
-        self.until_ready().await
+        self.init(&[]).await?;
+        self.restart().await
     }
 
     /// Puts a new table into the place of this one, whose series continues.

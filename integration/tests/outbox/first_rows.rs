@@ -134,3 +134,42 @@ async fn a_new_table_that_fails_a_check_waits_alone() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_a_new_table_whose_rows_cannot_be_read() -> Result<()> {
+    for source in SOURCES {
+        let mut rig = without_tenants(source).await?;
+        admit(&rig, "t_old").await?;
+        start(&mut rig).await?;
+        create(&rig, "t_new").await?;
+        let many = "INSERT INTO t_new.outbox (aggregate_type, aggregate_id, event_type, payload)
+            SELECT 't_new', '1', 'e', '0' FROM generate_series(1, 5000)";
+        sql_on(&rig, many).await?;
+        rig.postgres.set(&[("work_mem", "256kB"), ("temp_file_limit", "0")]).await?;
+        succeeds(&rig, &["init"]).await?;
+        status_says(&rig, 3, "the events of table t_new.outbox wait, because its rows cannot be read").await?;
+        write(&rig, "t_old", &[1]).await?;
+        has(&rig, &[("t_old", &[1])]).await?;
+        rig.postgres.set(&[("temp_file_limit", "-1")]).await?;
+        has(&rig, &[("t_old", &[1]), ("t_new", &[0; 5000])]).await?;
+        status_says(&rig, 0, "").await?;
+    }
+    Ok(())
+}
+
+/// Neither the row nor the statistics show any more that the migration wrote it before it published the table.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_updated_row_of_a_replacing_migration_is_published_without_an_xid_column() -> Result<()> {
+    let mut rig = with_tenants("wal", &["a"]).await?;
+    write(&rig, "a", &[1]).await?;
+    has(&rig, &[("a", &[1])]).await?;
+    until_true(&rig, "SELECT count(*) = 2 FROM waljet.covered_table").await?;
+    stop(&mut rig).await?;
+    rig.set_raw("outbox.tables", "[{ table = 'a.outbox', columns = { xid = '' } }]")?;
+    let replace = "ALTER TABLE a.outbox RENAME TO old; CREATE TABLE a.outbox (LIKE a.old INCLUDING ALL)";
+    sql_on(&rig, &format!("{replace}; {}; ALTER PUBLICATION waljet ADD TABLE a.outbox", insert("a", 2))).await?;
+    sql_on(&rig, "SET track_counts = off; UPDATE a.outbox SET created_at = created_at").await?;
+    start(&mut rig).await?;
+    write(&rig, "a", &[3]).await?;
+    has(&rig, &[("a", &[1, 2, 3])]).await
+}

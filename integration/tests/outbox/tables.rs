@@ -150,16 +150,76 @@ async fn a_table_that_is_dropped_with_a_recorded_round_loses_no_event_of_another
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_that_only_leaves_the_publication_or_its_name_still_stops_the_relay() -> Result<()> {
+async fn a_table_that_only_leaves_the_publication_still_stops_the_relay() -> Result<()> {
     let rig = with_tenants("wal", &["a"]).await?;
     sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE a.outbox").await?;
     write(&rig, "a", &[1]).await?;
     status_says(&rig, 3, "does not contain table a.outbox").await?;
     publish(&rig, "a").await?;
     has(&rig, &[("a", &[1])]).await?;
-    rig.ready().await?;
-    sql_on(&rig, "ALTER TABLE a.outbox RENAME TO other").await?;
-    status_says(&rig, 3, "was renamed to a.other").await
+    rig.ready().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renamed_table_is_read_with_its_ids_until_the_configuration_follows() -> Result<()> {
+    for source in ["wal", "poll"] {
+        let mut rig = with_tenants(source, &["a"]).await?;
+        let configure = |rig: &mut Rig, table: &str| {
+            rig.set_raw("outbox.tables", &format!("[{{ table = '{table}', columns = {{ id = 'seq' }} }}]"))
+        };
+        configure(&mut rig, "a.outbox")?;
+        restart(&mut rig).await?;
+        write(&rig, "a", &[1]).await?;
+        has(&rig, &[("a", &[1])]).await?;
+        until_true(&rig, "SELECT count(*) = 2 FROM waljet.covered_table").await?;
+        sql_on(&rig, "ALTER SCHEMA a RENAME TO b").await?;
+        write(&rig, "b", &[2]).await?;
+        write(&rig, "public", &[1]).await?;
+        has(&rig, &[("a", &[1]), ("b", &[2]), ("public", &[1])]).await?;
+        status_says(&rig, 0, "table a.outbox was renamed to b.outbox").await?;
+
+        // The old configuration neither creates the table again, nor keeps a relay from starting.
+        succeeds(&rig, &["init"]).await?;
+        restart(&mut rig).await?;
+        // A deployment runs init with the new configuration beside the old relay.
+        configure(&mut rig, "b.outbox")?;
+        succeeds(&rig, &["init"]).await?;
+        sql_on(&rig, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'waljet%'")
+            .await?;
+        write(&rig, "b", &[3]).await?;
+        has(&rig, &[("a", &[1]), ("b", &[2, 3]), ("public", &[1])]).await?;
+        restart(&mut rig).await?;
+        write(&rig, "b", &[4]).await?;
+        has(&rig, &[("a", &[1]), ("b", &[2, 3, 4]), ("public", &[1])]).await?;
+        let messages = events(&rig, 5).await?;
+        let ids = messages.iter().filter_map(|message| Some(message.headers.as_ref()?.get("Nats-Msg-Id")?.as_str()));
+        let ids = Vec::from_iter(ids.filter(|id| id.contains(".outbox")));
+        assert_eq!(ids, ["a.outbox:1", "a.outbox:2", "a.outbox:3", "b.outbox:4"], "{source}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_table_with_the_name_of_a_renamed_one_replaces_it() -> Result<()> {
+    for source in ["wal", "poll"] {
+        let rig = with_tenants(source, &["a"]).await?;
+        write(&rig, "a", &[1]).await?;
+        until_true(&rig, "SELECT count(*) = 2 FROM waljet.covered_table").await?;
+        sql_on(&rig, "ALTER TABLE a.outbox RENAME TO old").await?;
+        write(&rig, "public", &[1]).await?;
+        wait_for("the relay to follow", LIMIT, async || rig.log().contains("a table was renamed")).await?;
+        let create = "CREATE TABLE a.outbox (LIKE a.old INCLUDING ALL);
+            INSERT INTO a.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', '1', 'e', '2')";
+        sql_on(&rig, create).await?;
+        // This event would take the position past the row that no source returns.
+        write(&rig, "public", &[2]).await?;
+        status_says(&rig, 3, "a.outbox").await?;
+        publish(&rig, "a").await?;
+        succeeds(&rig, &["init"]).await?;
+        write(&rig, "a", &[3]).await?;
+        has(&rig, &[("a", &[1, 2, 3]), ("public", &[1, 2])]).await?;
+    }
+    Ok(())
 }
 
 /// Adds one table after another to a relay that began with one, and gives each answer.

@@ -42,6 +42,8 @@ async fn a_large_copy_holds_up_no_other_table_and_survives_a_kill(variant: Varia
         site.settle().await?;
         site.write(&table, 2).await?;
         site.settle().await?;
+        // The last events arrive before the catch-up ends.
+        site.until_ready().await?;
         site.expect_exit(&["status"], 0).await?;
         ensure!(site.findings.is_empty(), "{}", site.findings.join("\n"));
         site.check_no_dead_letter().await

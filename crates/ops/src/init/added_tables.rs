@@ -45,7 +45,8 @@ impl AddedRows {
                 (request.backfill, request.condition) = (false, None);
             }
             // The setup reports a database that it cannot use, and grants what the relay lacks.
-            let read = if coverage::applies(relay) { Box::pin(Coverage::read(&relay.source)).await.ok() } else { None };
+            let read =
+                if relay.tables_may_change() { Box::pin(Coverage::read(&relay.source)).await.ok() } else { None };
             let Some(Coverage { mut changes, deleted, .. }) = read else { return Ok(None) };
             // An operator who skips the existing rows gives up the deleted ones, too.
             let is_reported = request.is_command && !request.skip_existing;
@@ -176,8 +177,5 @@ fn takes_answer(unread: Unread) -> bool {
 
 /// Returns the options for only some tables, or `None` if there is no such table.
 fn only(relay: &RelayOptions, is_wanted: impl Fn(&TableName) -> bool) -> Option<Box<RelayOptions>> {
-    let others = relay.tables().filter(|(_, name)| !is_wanted(name));
-    let unread: Vec<_> = others.map(|(_, name)| (name.clone(), Unread::Undecided)).collect();
-    (unread.len() < relay.source.tables.len())
-        .then(|| Box::new(coverage::narrowed(relay, TableChanges { unread, ..TableChanges::default() })))
+    relay.tables().any(|(_, name)| is_wanted(name)).then(|| Box::new(coverage::only(relay, is_wanted)))
 }

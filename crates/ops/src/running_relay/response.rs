@@ -43,9 +43,9 @@ impl RunningRelay {
         self.details.stands_by || source_fault.is_some_and(|fault| fault.code == SLOT_ACTIVE.name())
     }
 
-    /// Returns why the outbox is not cleaned up.
-    pub(crate) fn clean_up_fault(&self) -> Option<FaultSummary> {
-        FaultSummary::deserialize(self.whole.get("clean_up_fault")?).ok()
+    /// Returns the fault of a background task, by its member in the response.
+    pub(crate) fn fault(&self, member: &str) -> Option<FaultSummary> {
+        FaultSummary::deserialize(self.whole.get(member)?).ok()
     }
 
     /// Adds a member that the relay has not sent.

@@ -4,13 +4,13 @@
 use tokio::time::timeout;
 use waljet_fault::{Fault, counted};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, DeadLetterState, Scope};
-use waljet_postgres::Unread;
 use waljet_postgres::installation::coverage::lost_tables;
+use waljet_postgres::{RenamedTable, Unread};
 use waljet_relay::assemble::FaultSummary;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::{RelayOptions, coverage};
 
-use super::{ALL_HOSTS_TIMEOUT, NOT_CLEANED_UP};
+use super::{ALL_HOSTS_TIMEOUT, NOT_CLEANED_UP, NOT_COPIED};
 use crate::overview::{self, Condition, Problem, SystemPart};
 
 /// Finds configured columns that were renamed or dropped. This queries the catalog, because an idle relay does not
@@ -26,7 +26,7 @@ pub(super) async fn missing_columns(relay: &RelayOptions) -> Vec<Problem> {
     faults.into_iter().map(problem).collect()
 }
 
-/// Reports the configured tables that are left out, and those whose first rows the relay has yet to publish.
+/// Reports the configured tables that are left out or renamed, and those whose first rows the relay has yet to publish.
 pub(super) fn changed_tables(relay: &RelayOptions) -> Vec<Problem> {
     let changes = &relay.source.changes;
     let unread = coverage::faults(relay, changes).map(|(unread, Fault { message, code, advice: hint, .. })| {
@@ -49,12 +49,17 @@ pub(super) fn changed_tables(relay: &RelayOptions) -> Vec<Problem> {
         };
         Problem::new(SystemPart::Outbox, "", condition, "table waits", what).hint(hint)
     });
-    unread.chain(pending).collect()
+    let renamed = relay.source.renamed.iter().map(|RenamedTable { configured, present, .. }| {
+        let what = format!("table {configured} was renamed to {present}, and the relay reads it under that name");
+        Problem::new(SystemPart::Outbox, "", Condition::Attention, "table renamed", what)
+            .hint(format!("set table = \"{present}\" in the configuration"))
+    });
+    unread.chain(pending).chain(renamed).collect()
 }
 
 /// Reports the tables that were dropped before the relay had published their rows.
 pub(super) async fn dropped_with_rows(relay: &RelayOptions) -> Vec<Problem> {
-    if !coverage::applies(relay) {
+    if !relay.tables_may_change() {
         return Vec::new();
     }
     let Ok(Ok(faults)) = timeout(ALL_HOSTS_TIMEOUT, Box::pin(lost_tables(&relay.source))).await else {
@@ -70,6 +75,11 @@ pub(super) async fn dropped_with_rows(relay: &RelayOptions) -> Vec<Problem> {
 pub(super) fn failed_clean_up(FaultSummary { code, message, hint, .. }: FaultSummary) -> Problem {
     let what = format!("the cleanup has failed: {message} [{code}]");
     Problem { hint, ..Problem::new(SystemPart::Outbox, "", Condition::Attention, NOT_CLEANED_UP, what) }
+}
+
+pub(super) fn failed_copy(FaultSummary { code, message, hint, .. }: FaultSummary) -> Problem {
+    let what = format!("{message} [{code}]");
+    Problem { hint, ..Problem::new(SystemPart::Outbox, "", Condition::Stuck, NOT_COPIED, what) }
 }
 
 /// Reads the dead letters from their store, for when no relay responds.

@@ -131,7 +131,7 @@ impl<'a> RelayProgress<'a> {
         }
 
         let mut unfinished = Vec::new();
-        if coverage::applies(self.options) {
+        if self.options.tables_may_change() {
             if self.options.polls() && Box::pin(has_unrecorded_loss(&self.options.source)).await? {
                 return waiting("a table was dropped with rows that may not have been published");
             }

@@ -15,10 +15,9 @@ use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
 
 use super::servers::Round;
-use crate::log_fault;
 use crate::tables::{FirstRows, Pages, SnapshotRange, TableCopy};
 
-/// How long new tables may be unreadable before that is logged, and before they stop holding up further changes.
+/// How long new tables may be unreadable before they stop holding up further changes.
 const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -77,13 +76,10 @@ async fn read_first(
     up_to: String,
     has_failed: Arc<AtomicBool>,
 ) -> TableCopy {
-    const WHAT: &str = "could not read the first rows of a new table, so its events wait";
-    let mut report_at = Some(Instant::now() + PATIENCE - RETRY_DELAY * 2);
     loop {
         match database.read(&tables, Some(SnapshotRange { after: None, up_to: &up_to })).await {
             Ok(copy) => return copy,
-            Err(fault) if report_at.take_if(|at| *at <= Instant::now()).is_some() => log_fault!(warn, fault, "{WHAT}"),
-            Err(fault) => debug!(error = fault.summary(), "{WHAT}"),
+            Err(fault) => debug!(error = fault.summary(), "could not read the first rows of a new table"),
         }
         has_failed.store(true, Ordering::Relaxed);
         sleep(RETRY_DELAY).await;

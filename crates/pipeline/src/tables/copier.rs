@@ -8,19 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
 
 use super::{FirstRows, Page, Pages, TableCopy};
-use crate::log_fault;
 
 /// The shortest and the longest pause between two looks at the writers, and between two writes of WAL.
 const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
-/// How long a table may fail before that is logged. A table that was just dropped or renamed fails for a moment.
-const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// What the task asks of the source.
 #[derive(Debug)]
@@ -49,8 +46,7 @@ pub(super) enum Step {
 struct Waiting {
     /// The transactions that were writing at the first look, and still are. `None` before that look.
     writers: Option<BTreeSet<String>>,
-    /// Since when the table cannot be read, and whether that is logged.
-    failure: Option<(Instant, bool)>,
+    has_failed: bool,
 }
 
 pub(super) struct Copier {
@@ -106,9 +102,9 @@ impl Copier {
             let is_first = |id: &&String| state.writers.as_ref().is_none_or(|first| first.contains(*id));
             let open = writers.iter().filter(|(of, _)| of == table).map(|(_, id)| id).filter(is_first);
             let open: BTreeSet<String> = open.cloned().collect();
-            match (open.is_empty(), state.failure) {
-                (true, None) => groups[0].push(*table),
-                (true, Some(_)) => groups.push(vec![*table]),
+            match (open.is_empty(), state.has_failed) {
+                (true, false) => groups[0].push(*table),
+                (true, true) => groups.push(vec![*table]),
                 (false, _) if state.writers.is_none() => {
                     info!(oid = table.0, "the events of a new table wait for transactions that have written to it");
                 }
@@ -158,15 +154,6 @@ impl Copier {
 }
 
 fn note_failure(waiting: &mut BTreeMap<Oid, Waiting>, tables: &[Oid], fault: &Fault) {
-    let mut is_due = false;
-    for table in tables {
-        let Some(state) = waiting.get_mut(table) else { continue };
-        let (since, is_logged) = state.failure.get_or_insert((Instant::now(), false));
-        is_due |= since.elapsed() >= REPORT_DELAY && !std::mem::replace(is_logged, true);
-    }
-    if is_due {
-        log_fault!(warn, fault, "could not read the first rows of a new table, so its events wait");
-    } else {
-        debug!(error = fault.summary(), "could not read the first rows of a new table");
-    }
+    waiting.iter_mut().filter(|(table, _)| tables.contains(table)).for_each(|(_, state)| state.has_failed = true);
+    debug!(error = fault.summary(), "could not read the first rows of a new table");
 }

@@ -10,7 +10,8 @@
 //! | is listed, under any name | covered |
 //! | has the name of a listed one | covered: a migration has replaced it, or the database was restored from a dump |
 //! | is missing, and so is its recorded OID | [`Unread::Dropped`] |
-//! | is missing otherwise | a fault of the source, since it may have been renamed |
+//! | is missing, and its recorded OID has another name | covered, and [read under that name](renamed_tables) |
+//! | is missing otherwise | a fault of the source |
 //! | is new, and has no rows or a recorded decision | [`Pending`] |
 //! | is new otherwise | [`Unread`] |
 //!
@@ -26,6 +27,7 @@ mod identities;
 mod lost;
 mod records;
 mod removed;
+mod renamed;
 mod switch;
 
 use std::collections::{HashMap, HashSet};
@@ -44,6 +46,7 @@ pub(crate) use self::lost::{log_lost, record_lost_sql};
 pub(crate) use self::records::TABLE;
 use self::records::{CONTEXT, COVERED, FORMER, PATTERN, PENDING, Record, Stored, WAITING, as_owner, upsert};
 pub use self::removed::{DeletedRows, dropped_too_early};
+pub use self::renamed::renamed_tables;
 pub use self::switch::reject_switch;
 use super::earlier_rows::Recording;
 use super::patterns::{self, Candidate};
@@ -74,7 +77,7 @@ pub struct Coverage {
     /// The new tables that have lost rows while they waited.
     pub deleted: Vec<DeletedRows>,
     /// The OIDs of the tables that were dropped since the last record, and whose last events may be only in the WAL.
-    dropped: Vec<u32>,
+    dropped: Vec<Oid>,
     /// The records that are missing or outdated.
     outdated: Vec<Record>,
     /// The names of the records that describe no table any more.
@@ -82,7 +85,7 @@ pub struct Coverage {
     /// The records that become [`FORMER`], each with the OID that it keeps.
     former: Vec<(Record, u32)>,
     /// The tables that were dropped before a polling relay began to read them, or while their rows were withheld.
-    never_read: Vec<String>,
+    never_read: Vec<Oid>,
     /// The fingerprint in the checkpoint, and the same without the dropped tables.
     fingerprints: Option<(String, String)>,
 }
@@ -132,7 +135,7 @@ impl Coverage {
         let gone: HashSet<u32> = others.iter().copied().filter(|oid| !names.contains_key(oid)).collect();
         let (mut coverage, mut new) = (Self::default(), Vec::new());
         let forgets = !source.patterns.is_empty() && !stored.is_restored();
-        let named: HashSet<String> = source.named_tables().map(TableName::quoted).collect();
+        let named: HashSet<String> = source.named_tables().map(|name| source.configured_name(name).quoted()).collect();
         // Another process may have recorded a table that is newer than this one's search, so the catalog decides.
         let is_renamed = |record: &Record, name: &TableName| {
             let matches = source.patterns.all.iter().any(|pattern| pattern.table.name.matches(name));
@@ -150,7 +153,7 @@ impl Coverage {
         }
         let mut by_name: HashMap<&str, &Record> = records.iter().map(|record| (&*record.name, *record)).collect();
         for (index, (table, found)) in source.tables.iter().zip(found).enumerate() {
-            let named = by_name.remove(&*table.name.quoted());
+            let named = by_name.remove(&*source.configured_name(&table.name).quoted());
             let is_matched = source.patterns.matched.contains_key(&table.name);
             let at_position =
                 listed.get(index).filter(|oid| !is_matched && stored.records.is_empty() && gone.contains(*oid));
@@ -193,7 +196,7 @@ impl Coverage {
         let never_read = forgotten.iter().filter(is_unread).filter(|record| !listed.contains(&record.oid));
         let is_lost =
             |one: &&&Record| source.polled.is_some() || stored.has_left_withheld_rows && one.pending().is_some();
-        coverage.never_read = never_read.filter(is_lost).map(|one| one.oid.to_string()).collect();
+        coverage.never_read = never_read.filter(is_lost).map(|one| Oid(one.oid)).collect();
         let (former, forgotten): (Vec<&Record>, Vec<_>) = forgotten.into_iter().partition(|one| one.identity.is_some());
         let kept_oid = |record: &Record| if gone.contains(&record.oid) { 0 } else { record.oid };
         coverage.former = former.iter().map(|record| ((*record).clone(), kept_oid(record))).collect();
@@ -206,8 +209,7 @@ impl Coverage {
             listed.contains(oid) || stored.records.iter().any(|one| one.oid == *oid && one.pending().is_some())
         };
         if source.polled.is_none() {
-            coverage.dropped =
-                dropped.iter().map(|oid| oid.0).filter(|oid| gone.contains(oid) && was_read(oid)).collect();
+            coverage.dropped = dropped.iter().copied().filter(|Oid(oid)| gone.contains(oid) && was_read(oid)).collect();
         }
         coverage.fingerprints = stored
             .publication
@@ -311,7 +313,7 @@ impl Coverage {
     pub async fn store(&self, source: &SourceOptions) -> Result<(), Fault> {
         let (slot, mut statements) = (quote_literal(&source.slot), Vec::new());
         if !self.never_read.is_empty() {
-            let oids = format!("SELECT unnest('{{{}}}'::oid[])", self.never_read.join(","));
+            let oids = format!("SELECT unnest({})", oid_array(&self.never_read));
             let control = source.connect.acquire().await?;
             log_lost(&source.slot, as_owner(&control, &record_lost_sql(&source.slot, &oids)).await?.as_deref())?;
             control.keep_open();
@@ -361,14 +363,13 @@ impl Coverage {
             deleted.give_up(source).await?;
         }
         if !self.dropped.is_empty() {
-            let oids: Vec<String> = self.dropped.iter().map(ToString::to_string).collect();
             // This comes first, while the records still have their OIDs.
             statements.insert(
                 0,
                 format!(
                     "UPDATE waljet.{TABLE} SET not_before = pg_current_wal_lsn() \
-                 WHERE slot = {slot} AND outbox = ANY ('{{{}}}') AND not_before IS NULL RETURNING NULL",
-                    oids.join(",")
+                     WHERE slot = {slot} AND outbox = ANY ({}) AND not_before IS NULL RETURNING NULL",
+                    oid_array(&self.dropped)
                 ),
             );
         }
@@ -533,14 +534,14 @@ async fn find(control: &ControlConnection, source: &SourceOptions) -> Result<Vec
 
 /// Returns the names of those tables that exist.
 async fn present_names(control: &ControlConnection, oids: &[u32]) -> Result<HashMap<u32, TableName>, Fault> {
-    let oids: Vec<String> = oids.iter().map(ToString::to_string).collect();
+    let oids: Vec<Oid> = oids.iter().copied().map(Oid).collect();
     if oids.is_empty() {
         return Ok(HashMap::new());
     }
     let sql = format!(
         "SELECT c.oid, nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-         WHERE c.oid = ANY ('{{{}}}') AND relkind IN ('r', 'p')",
-        oids.join(",")
+         WHERE c.oid = ANY ({}) AND relkind IN ('r', 'p')",
+        oid_array(&oids)
     );
     let table = |row| Ok((parsed(row, "oid")?, TableName::new(text(row, "nspname"), text(row, "relname"))));
     control.rows(CONTEXT, &sql).await?.iter().map(table).collect()

@@ -223,6 +223,10 @@ impl Published {
             names.push(TableName::new("", ""));
         }
         let context = format!("read publication {:?}", options.publication);
+        // The renamed tables then count as missing, so that the relay looks for its tables again.
+        if !options.renamed.is_empty() && control.holds(&context, "", &options.is_name_reused()).await? {
+            names.iter_mut().filter(|name| options.configured_name(name) != *name).for_each(|name| name.name.clear());
+        }
         let rows = control.cached(&context, NO_JIT, &select(control.version, &options.publication, &names)).await?;
         if rows.len() != names.len() {
             return Err(crate::error::protocol("it sent too few catalog rows"));
@@ -242,7 +246,7 @@ impl Published {
             return Some(missing(&options.publication, &tables));
         }
         self.of(options).find_map(|(membership, SourceTable { name, .. })| match membership.kind {
-            None if options.patterns.matched.contains_key(name) => {
+            None if options.patterns.matched.contains_key(name) || options.configured_name(name) != name => {
                 Some(tables_changed(&format!("table {name} was dropped or renamed")))
             }
             _ => membership.fault(&options.publication, name),

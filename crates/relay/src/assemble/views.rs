@@ -50,6 +50,8 @@ pub struct StatusViews {
     pub(super) cleanup_blocker: Mutex<Option<CleanupBlocker>>,
     /// Why the last round of the cleanup has failed.
     pub(super) clean_up_fault: Mutex<Option<FaultSummary>>,
+    /// Why the first rows of a new table cannot be read.
+    pub(super) copy_fault: Mutex<Option<FaultSummary>>,
     /// `None` if the configuration allows no journal.
     pub(super) journal: Option<JournalView>,
     /// The reader that keeps the built-in store above its size limit.
@@ -94,6 +96,9 @@ pub struct RelayStatus {
     can_take_over: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     clean_up_fault: Option<FaultSummary>,
+    /// Why the first rows of a new table cannot be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_fault: Option<FaultSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]
     clean_up_waits_for: Option<CleanupBlocker>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -170,6 +175,15 @@ impl StatusViews {
     /// Records why the cleanup failed. `None` means that it succeeded.
     pub(crate) fn set_cleanup_fault(&self, fault: Option<FaultSummary>) {
         *self.clean_up_fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+    }
+
+    /// Records why the first rows of a new table cannot be read, and logs a warning when that begins.
+    pub(crate) fn set_copy_fault(&self, fault: Option<FaultSummary>) {
+        let mut known = self.copy_fault.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(FaultSummary { code, message, hint }) = fault.as_ref().filter(|_| known.is_none()) {
+            tracing::warn!(code, hint = hint.as_ref().map(|hint| tracing::field::display(hint.printed())), "{message}");
+        }
+        *known = fault;
     }
 
     /// Returns whether the last round of the cleanup has failed.
@@ -368,6 +382,7 @@ impl StatusViews {
             stands_by,
             can_take_over,
             clean_up_fault: self.clean_up_fault.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            copy_fault: self.copy_fault.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             holes,
             journal: self.journal.as_ref().map_or(Some(JournalMode::Off), JournalView::mode),
             late_reader: self.late_reader.as_ref().and_then(|reader| reader.borrow().clone()),

@@ -100,7 +100,7 @@ impl RecoveryServers<()> {
         if let [(table, name)] = tables[..]
             && uses_snapshot
             && !config.polls()
-            && !coverage::applies(&config)
+            && !config.tables_may_change()
         {
             reject_switch(&config.source, name, table.columns.xid.as_deref()).await?;
         }

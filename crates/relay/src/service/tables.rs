@@ -58,7 +58,7 @@ impl RelayService<'_> {
     /// Returns the options for the next step of the main loop, or `None` if those of the service still apply. Waits while
     /// the database does not respond, and while only waiting tables are left.
     pub(super) async fn current_tables(&self, shutdown: &mut Shutdown) -> Result<Option<Arc<RelayOptions>>, Failure> {
-        let Some(tables) = self.tables.as_ref().filter(|_| coverage::applies(self.config)) else { return Ok(None) };
+        let Some(tables) = self.tables.as_ref().filter(|_| self.config.tables_may_change()) else { return Ok(None) };
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
         let compare = async {
             loop {
@@ -87,7 +87,7 @@ impl RelayService<'_> {
     }
 
     async fn watch_tables(&self) -> Infallible {
-        let Some(tables) = self.tables.as_ref().filter(|_| coverage::applies(self.config)) else { pending().await };
+        let Some(tables) = self.tables.as_ref().filter(|_| self.config.tables_may_change()) else { pending().await };
         tokio::select! {
             never = self.compare_while_unsettled(tables) => never,
             never = self.search_patterns(tables), if self.config.outbox.has_patterns() => never,
@@ -104,6 +104,7 @@ impl RelayService<'_> {
             sleep_until(next_aligned_tick(CHECK_INTERVAL)).await;
             let (views, known, now) = (self.handle.views(), tables.compared(), Instant::now());
             let Compared { all, changes } = &*known;
+            views.set_copy_fault(tables.failed_copies.first_lasting(&changes.permits));
             // This shares the task of the setup below, which removes updates before it adds a table without a key.
             if all.sets_up_tables
                 && all.outbox.has_patterns()

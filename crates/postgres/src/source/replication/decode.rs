@@ -14,7 +14,7 @@ use bytes::Bytes;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pgoutput::{BlockMessage, DecodeError, Insert, Oid, OldTuple, PgOutputMessage, Relation};
-use waljet_pipeline::error::{TABLES_CHANGED, UNDECODABLE};
+use waljet_pipeline::error::{OUTBOX_RENAMED, TABLES_CHANGED, UNDECODABLE};
 use waljet_pipeline::{Frame, SourceChange};
 
 use crate::domains::Domains;
@@ -113,7 +113,7 @@ impl ChangeDecoder {
         let commit_lsn = earlier.unwrap_or(self.commit_lsn);
         let layout = self.relations.layout(&relation, commit_lsn);
         if let Some(descriptions) = self.descriptions.as_mut().filter(|_| earlier.is_none()) {
-            let is_new = layout.as_ref().is_err_and(|fault| fault.code == TABLES_CHANGED);
+            let is_new = layout.as_ref().is_err_and(|fault| [TABLES_CHANGED, OUTBOX_RENAMED].contains(&fault.code));
             let is_unsure = self.relations.seems_gone(&relation) && !descriptions.compared.contains(&relation.oid);
             if is_new || is_unsure || self.relations.may_be_readable(&relation, commit_lsn) {
                 descriptions.unknown = Some(relation);
