@@ -12,14 +12,12 @@ use waljet_postgres::installation::coverage::identities;
 use waljet_postgres::installation::patterns::{Search, search};
 use waljet_postgres::{PolledTable, SourceTable, TableName, TablePattern};
 
-use crate::{Call, RelayOptions, renames};
+use crate::{Call, RelayOptions};
 
-/// Returns the options with the tables that match now. They follow the tables that are configured by name, which get
-/// their present names.
+/// Returns the options with the tables that match now. They follow the tables that are configured by name.
 pub fn expand(config: &RelayOptions) -> Call<'_, Result<RelayOptions, Fault>> {
     Box::pin(async move {
         let mut config = without_matches(config);
-        renames::follow(&mut config).await?;
         if !config.source.patterns.is_empty() {
             let found = search(&config.source).await?;
             let identities = identities(&config.source, &found.tables).await?;

@@ -60,7 +60,7 @@ async fn continues(mut rig: Rig, format: Format, start: Start) -> Result<()> {
     }
     match start {
         Start::Init => {
-            start_before_init(&mut rig, format).await?;
+            start_before_init(&mut rig).await?;
             rig.relay()?.terminate(LIMIT)?;
             rig.init().await?;
         }
@@ -140,8 +140,8 @@ async fn serve_continues_from_format_8() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_parts_continue_from_format_12_after_init() -> Result<()> {
-    Box::pin(continues(oldest().await?, Format::Twelve, Start::Init)).await
+async fn all_parts_continue_from_format_16_after_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, Format::Sixteen, Start::Init)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -273,8 +273,8 @@ mod long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn all_parts_continue_from_format_16_after_init() -> Result<()> {
-        Box::pin(continues(oldest().await?, Format::Sixteen, Start::Init)).await
+    async fn all_parts_continue_from_format_12_after_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Twelve, Start::Init)).await
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -29,7 +29,7 @@ async fn continues(mut rig: Rig, format: Format, store: &str) -> Result<()> {
     restore(&mut rig, format, store).await?;
     let before = stored_ids(&rig.nats.url(), "OUTBOX").await?;
     commit(&connect(&rig.postgres.url()).await?, WAITING).await?;
-    start_before_init(&mut rig, format).await?;
+    start_before_init(&mut rig).await?;
     rig.init().await?;
     rig.ready().await?;
     // The dead letter that was not confirmed is not stored twice.

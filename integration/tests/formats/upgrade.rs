@@ -1,7 +1,6 @@
 //! What today's program does with the schema of an earlier format: nothing, until `waljet init` has upgraded it.
 
 use anyhow::{Result, ensure};
-use waljet_integration::formats::Format;
 use waljet_integration::{LIMIT, fails, found, not_ready};
 use waljet_testbed::{Rig, connect};
 
@@ -32,12 +31,7 @@ async fn contents(rig: &Rig) -> Result<(Vec<String>, u64)> {
 }
 
 /// Starts a relay on an older schema. Checks that it waits, that all commands fail, and that nothing changes.
-pub(super) async fn start_before_init(rig: &mut Rig, format: Format) -> Result<()> {
-    // It has today's schema, so the relay just runs.
-    if format == Format::Sixteen {
-        rig.start_relay()?;
-        return rig.ready().await;
-    }
+pub(super) async fn start_before_init(rig: &mut Rig) -> Result<()> {
     let before = contents(rig).await?;
     rig.start_relay()?;
     let reason = not_ready(rig, "schema-older", LIMIT).await?;

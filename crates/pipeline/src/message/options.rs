@@ -22,8 +22,6 @@ pub struct OutboxOptions {
     pub patterns: Vec<OutboxTable>,
     /// Those tables, by their names.
     pub matched: BTreeMap<String, TableIdentity>,
-    /// The configured name of each table that has been renamed, by its present name. Its event ids do not change.
-    pub configured_names: BTreeMap<String, String>,
     /// The prefix of the `pg_logical_emit_message` messages that are events; `None` if there are none.
     pub message_prefix: Option<String>,
     /// Additional members of such messages that are used in subjects or headers, like [`Columns::further`].
@@ -38,15 +36,14 @@ impl OutboxOptions {
             if self.is_first_unread { self.unread.first() } else { self.tables.iter().find(|one| !one.is_pattern()) };
         // Compare only the names, because `table` may have been adjusted to the columns in the database.
         let is_same = |other: &OutboxTable| other.schema == table.schema && other.name == table.name;
-        let name = table.to_string();
         match table.id_prefix.as_deref() {
             Some("") => EventIds::Plain,
             Some(prefix) => EventIds::All(prefix.to_owned()),
-            None => match self.matched.get(&name) {
+            None => match self.matched.get(&table.to_string()) {
                 Some(identity) if identity.id_name.is_empty() => EventIds::Plain,
                 Some(identity) => EventIds::of_several(&identity.id_name),
                 None if first.is_none_or(is_same) && !table.is_pattern() => EventIds::Plain,
-                None => EventIds::of_several(self.configured_names.get(&name).unwrap_or(&name)),
+                None => EventIds::of_several(&table.to_string()),
             },
         }
     }

@@ -260,11 +260,6 @@ impl State {
             publication.tables = Some(tables);
             self.compare_tables();
         }
-        // Until the next save, commands take a replaced table for a change of the publication.
-        let saved = self.saved().map(|saved| saved.confirmed.lsn);
-        if let Some(saved) = saved.filter(|saved| self.urgent <= *saved && self.has_other_tables_at(*saved)) {
-            self.urgent = Lsn(saved.0 + 1);
-        }
     }
 
     /// Returns the publication's settings as a checkpoint at this position stores them.

@@ -57,8 +57,7 @@ impl Record {
 
     /// Returns the record of a configured table.
     pub(super) fn of(source: &SourceOptions, table: &TableName, oid: u32, state: &str) -> Self {
-        let identity = source.patterns.identities.get(table).cloned();
-        Self { identity, ..Self::new(source.configured_name(table), oid, state) }
+        Self { identity: source.patterns.identities.get(table).cloned(), ..Self::new(table, oid, state) }
     }
 
     pub(super) fn pending(&self) -> Option<Pending> {

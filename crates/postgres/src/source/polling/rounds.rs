@@ -82,15 +82,12 @@ impl PolledDatabase {
         statements.push(counts::set(&[("last", &format!("'{}'", after.end)), ("always", &always)]));
         let names: Vec<String> = tables.iter().map(|open| open.table.name.quoted()).collect();
         let oids: Vec<String> = tables.iter().map(|open| open.layout.table.to_string()).collect();
-        let options = self.options();
-        let same_names =
-            if options.renamed.is_empty() { String::new() } else { format!("AND NOT {}", options.is_name_reused()) };
         // Containment takes quadratic time, so equality comes first.
         statements.push(format!(
             "WITH found AS MATERIALIZED (SELECT FROM waljet.checkpoint, \
                  (SELECT '{{{oids}}}'::oid[] AS oids OFFSET 0) polled \
                WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL AND {timeline_now} = {timeline} AND {same_trees} \
-               AND {names}::text[]::regclass[]::oid[] = oids AND (tables::oid[] = oids OR tables::oid[] @> oids) {same_names} \
+               AND {names}::text[]::regclass[]::oid[] = oids AND (tables::oid[] = oids OR tables::oid[] @> oids) \
                AND {last} = greatest(confirmed_lsn, \
                  (SELECT max(lsn) FROM waljet.round WHERE slot = {name} AND lsn >= {last}))), \
              recorded AS (INSERT INTO waljet.round (slot, lsn, found_at, snapshot, counts) \

@@ -40,7 +40,7 @@ pub(crate) struct Relations {
     former_matches: Vec<OutboxRelation>,
     /// The tables that match a pattern now.
     matching: HashSet<Oid>,
-    /// The configured names under which the relay reads no table now, and the OIDs of such tables that match a pattern.
+    /// The names of the tables that the relay leaves out, and the OIDs of those that match a pattern.
     unread: (HashSet<TableName>, HashSet<Oid>),
 }
 
@@ -152,9 +152,7 @@ impl Relations {
                 relation.is_matched = true;
             }
         }
-        let unread = options.changes.unread.iter().map(|(name, _)| name);
-        let names: HashSet<TableName> =
-            unread.chain(options.renamed.iter().map(|one| &one.configured)).cloned().collect();
+        let names: HashSet<TableName> = options.changes.unread.iter().map(|(name, _)| name.clone()).collect();
         let oids = names.iter().filter_map(|name| options.patterns.matched.get(name)).copied().collect();
         Ok(Self {
             at,
