@@ -66,6 +66,7 @@ mod sink;
 mod source;
 pub mod status;
 mod store_check;
+mod table_state;
 pub mod tables;
 pub mod temporary_file;
 #[cfg(feature = "testing")]

@@ -12,7 +12,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple, Xid};
 
-use crate::tables::TableSet;
+use crate::table_state::TableSet;
 use crate::{Confirmed, Identity, OutboundMessage, Resume};
 
 /// A source of committed changes.

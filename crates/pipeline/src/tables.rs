@@ -20,7 +20,6 @@
 mod copier;
 mod source;
 mod spool;
-mod state;
 mod withheld;
 
 use std::fmt::Debug;
@@ -30,11 +29,11 @@ use waljet_fault::{Action, Fault};
 pub use waljet_pgoutput::Oid;
 
 pub use self::source::CopyingSource;
-pub use self::state::{CopyPermit, NO_TABLES, PublishedTable, TableSet, TableState, WITHHELD};
 use crate::SourceChange;
 use crate::delivery::window::{DEFAULT_MAX_BYTES, DEFAULT_MAX_EVENTS, WindowOptions};
 use crate::error::TABLES_CHANGED;
 use crate::journal::Call;
+pub use crate::table_state::{CopyPermit, NO_TABLES, PublishedTable, TableSet, TableState, WITHHELD};
 
 /// How many copied rows are published at a time: half of the default window.
 const PAGE: WindowOptions = WindowOptions { max_events: DEFAULT_MAX_EVENTS / 2, max_bytes: DEFAULT_MAX_BYTES / 2 };

@@ -44,8 +44,8 @@ pub use connect::steps::Steps;
 pub use connect::url_list::split_urls;
 pub use error::CODES;
 pub use options::{
-    Messages, Moment, NewTable, Patterns, Pending, PolledTable, Rejection, RenamedTable, SourceOptions, SourceTable,
-    TableChanges, TableName, TablePattern, Unread,
+    Messages, Moment, NewTable, Patterns, Pending, PolledTable, Rejection, SourceOptions, SourceTable, TableChanges,
+    TableName, TablePattern, Unread,
 };
 pub use outbox::candidates::{by_shape, event_tables, outbox_tables};
 pub use outbox::clean_up_lock::CleanUpLock;
@@ -101,6 +101,7 @@ pub use source::replay::{
 pub use source::replay_lock::{HeldReplayLock, ReplayLock};
 pub use source::replication::ReplicationSource;
 pub use source::replication::state::{InvisibleTransaction, PublicationState, SourceState};
+pub use source::replication::table_states::continues_from;
 pub use source::table::{ReplayRows, ReplayTable, TableOptions, TableRows, TableSource};
 pub use source::unread::{lacks_commit, unread_events};
 pub use store::checkpoint::CheckpointTable;

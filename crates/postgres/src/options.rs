@@ -43,8 +43,9 @@ pub struct SourceOptions {
     pub tables: Vec<SourceTable>,
     /// The patterns, once `tables` has the matching tables in their place.
     pub patterns: Patterns,
-    /// The tables that are read under another name than the configured one.
-    pub renamed: Vec<RenamedTable>,
+    /// The present names of tables that were renamed under a replication session, by their configured names. Only the
+    /// options of that session have any.
+    pub renamed: HashMap<TableName, TableName>,
     /// How the configured tables differ from those that the checkpoint covers.
     pub changes: TableChanges,
     /// Whether to receive logical messages of `pg_logical_emit_message`, too.
@@ -118,17 +119,6 @@ pub struct TablePattern {
     pub columns: Arc<Columns>,
     /// The optional columns that come only from the preset.
     pub assumed: Vec<String>,
-}
-
-/// A table that is configured by name, and that a migration has renamed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RenamedTable {
-    /// Its name in the configuration.
-    pub configured: TableName,
-    /// Its name in the catalog.
-    pub present: TableName,
-    /// Its OID.
-    pub oid: Oid,
 }
 
 /// The configured tables that were added or dropped since the relay began.
@@ -329,7 +319,7 @@ impl SourceOptions {
             publication: publication.into(),
             tables,
             patterns: Patterns::default(),
-            renamed: Vec::new(),
+            renamed: HashMap::new(),
             changes: TableChanges::default(),
             messages: Messages::Off,
             streaming: true,
@@ -359,22 +349,14 @@ impl SourceOptions {
             && self.tables.iter().map(|table| &table.name).eq(other.tables.iter().map(|table| &table.name))
     }
 
-    /// Returns the name that a table has in the configuration.
-    #[must_use]
-    pub fn configured_name<'a>(&'a self, table: &'a TableName) -> &'a TableName {
-        self.renamed.iter().find(|renamed| renamed.present == *table).map_or(table, |renamed| &renamed.configured)
-    }
-
-    /// Returns the SQL condition that a new table has the configured name of a renamed one. No position may pass its
-    /// first row before the relay reads it.
-    pub(crate) fn is_name_reused(&self) -> String {
-        let names = TableName::listed(self.renamed.iter().map(|table| &table.configured));
-        format!("EXISTS (SELECT FROM {names} listed WHERE oid IS NOT NULL)")
+    /// Returns the name that a configured table has in the catalog.
+    pub(crate) fn present_name<'a>(&'a self, table: &'a TableName) -> &'a TableName {
+        self.renamed.get(table).unwrap_or(table)
     }
 
     /// Returns the outbox tables as a [relation](TableName::listed).
     pub(crate) fn listed(&self) -> String {
-        TableName::listed(self.tables.iter().map(|table| &table.name))
+        TableName::listed(self.tables.iter().map(|table| self.present_name(&table.name)))
     }
 
     /// Returns the outbox tables for a query about each of them that needs no further values.

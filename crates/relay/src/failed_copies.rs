@@ -20,7 +20,7 @@ pub(crate) struct FailedCopies(Mutex<BTreeMap<Oid, (Instant, FaultSummary)>>);
 
 impl FailedCopies {
     /// Records the result of a read.
-    pub(super) fn note(&self, tables: &[Oid], fault: Option<&Fault>) {
+    pub(crate) fn note(&self, tables: &[Oid], fault: Option<&Fault>) {
         let mut failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for table in tables {
             let since = failed.remove(table).map_or_else(Instant::now, |(since, _)| since);

@@ -1,7 +1,6 @@
 //! Gives a running relay the [first rows](waljet_pipeline::tables) of its new tables. They are the rows that a catch-up
 //! would publish, in the same order.
 
-mod failures;
 mod published;
 
 use std::collections::HashSet;
@@ -16,7 +15,6 @@ use waljet_postgres::error::TABLE_MISSING;
 use waljet_postgres::installation::coverage::note_copy_begun;
 use waljet_postgres::{SourceOptions, TableFinder, TableName, TableRows, first_rows};
 
-pub(crate) use self::failures::FailedCopies;
 use crate::catch_up::row_filters::{RowFilters, narrow};
 use crate::live_tables::LiveTables;
 use crate::{RelayOptions, coverage};

@@ -12,7 +12,7 @@ use waljet_pipeline::log_fault;
 use waljet_postgres::error::TABLE_MISSING;
 use waljet_postgres::{ConnectOptions, FoundTables, TableChanges, TableFinder};
 
-use crate::first_rows::FailedCopies;
+use crate::failed_copies::FailedCopies;
 use crate::{Call, CheckpointStore, RelayOptions, coverage, patterns};
 
 /// How often a comparison is repeated at once because a table was dropped during it.
@@ -109,9 +109,6 @@ impl LiveTables {
         if !is_first && before.all.source.patterns.matched != all.source.patterns.matched {
             info!(tables = all.outbox.tables.len(), "the outbox tables have changed");
         }
-        for table in all.source.renamed.iter().filter(|table| !before.all.source.renamed.contains(table)) {
-            info!(table = %table.configured, name = %table.present, "a table was renamed, and is read under its new name");
-        }
         // That is routine for a new tenant. At the start, the checks report it.
         let waiting = changes.unread.iter().zip(coverage::faults(all, changes));
         for (_, (_, fault)) in waiting.filter(|(table, _)| !is_first && !before.changes.unread.contains(table)) {
@@ -123,7 +120,6 @@ impl LiveTables {
     async fn read(&self) -> Result<Compared, Fault> {
         let mut configured = Box::new(self.configured.clone());
         configured.source.connect = self.connect.clone();
-        configured.source.renamed.clone_from(&self.compared().all.source.renamed);
         let mut attempts = 0;
         loop {
             attempts += 1;

@@ -1,5 +1,7 @@
 //! Reads the [`Facts`] from which [`diagnose`] decides what is damaged. It changes nothing, and decides nothing.
 
+use std::sync::Arc;
+
 use waljet_event::Position;
 use waljet_fault::{Action, Fault, Remedy};
 use waljet_jetstream::error::STREAM_MISSING;
@@ -11,13 +13,13 @@ use waljet_pipeline::journal::Holes;
 use waljet_pipeline::restore::Sequences;
 use waljet_pipeline::{Checkpoints, DeadLetters};
 use waljet_postgres::installation::{Relays, backfill};
-use waljet_postgres::{SharedControlConnection, SqlSession, publication, slot};
+use waljet_postgres::{FoundTables, SharedControlConnection, SqlSession, continues_from, publication, slot};
 
 use crate::broker::NatsStreamView;
 use crate::checkpoint::{self, RelayCheckpointStore};
 use crate::dead_letters::RelayDeadLetters;
 use crate::journal::{self, Restore};
-use crate::{Call, RelayOptions, durables};
+use crate::{Call, CheckpointStore, RelayOptions, durables};
 
 /// How much is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,11 +55,12 @@ pub fn observe(config: &RelayOptions, depth: Depth) -> Call<'_, Facts> {
             Err(fault) if fault.code == CHECKPOINT_MISSING && fault.remedy != Remedy::Grant => Fact::Absent,
             loaded => loaded.into(),
         };
-        // Tables that come and go are no change of the publication.
+        // Tables that come and go, or that are replaced, are no change of the publication.
         if let (Fact::Known(now), Some(Some(stored))) =
             (&mut facts.publication, facts.checkpoint.known().map(|stored| &stored.publication))
-            && config.tables_may_change()
-            && publication::has_same_covered_tables(source, stored, now)
+            && now != stored
+            && (config.tables_may_change() && publication::has_same_covered_tables(source, stored, now)
+                || Box::pin(continues_after_replacement(config, stored)).await)
         {
             now.clone_from(stored);
         }
@@ -84,6 +87,15 @@ pub fn observe(config: &RelayOptions, depth: Depth) -> Call<'_, Facts> {
         }
         facts
     })
+}
+
+/// Returns whether the source would continue with the successors of replaced tables. Only a relay whose checkpoint is in
+/// PostgreSQL does that.
+async fn continues_after_replacement(config: &RelayOptions, stored: &str) -> bool {
+    let found = FoundTables { source: Arc::new(config.source.clone()), outbox: Arc::new(config.outbox.clone()) };
+    config.checkpoint.store == CheckpointStore::Postgres
+        && !config.polls()
+        && continues_from(stored, &found).await.unwrap_or(false)
 }
 
 fn unread<T>(fault: &Fault) -> Fact<T> {

@@ -159,8 +159,7 @@ impl RelayOptions {
     /// Returns where due timers are inserted: the outbox table that the client libraries write to, or else the first
     /// one. `None` if this relay does not fire timers.
     pub fn timers(&self) -> Option<TimerOptions> {
-        let default =
-            self.tables().find(|(_, name)| *self.source.configured_name(name) == TimerOptions::default_outbox());
+        let default = self.tables().find(|(_, name)| **name == TimerOptions::default_outbox());
         // Timers wait while their table is left out, rather than go to another one.
         let is_unread = self.source.changes.unread.iter().any(|(name, _)| *name == TimerOptions::default_outbox());
         if is_unread || default.is_none() && self.outbox.is_first_unread {

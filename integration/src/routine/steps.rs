@@ -102,7 +102,8 @@ impl Step {
     /// Returns the steps that the manual allows in a variant.
     #[must_use]
     pub fn all(variant: Variant) -> Vec<Self> {
-        Self::ALL.iter().copied().filter(|step| !(variant.polls && *step == Self::TenantThatDeletesRows)).collect()
+        let needs_slot = |step: &Self| matches!(step, Self::TenantThatDeletesRows | Self::RenameNamedTable);
+        Self::ALL.iter().copied().filter(|step| !(variant.polls && needs_slot(step))).collect()
     }
 
     /// Returns whether PostgreSQL itself makes the step wait for all open transactions, as it does for a new slot.

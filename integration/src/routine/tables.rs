@@ -265,7 +265,6 @@ impl Site {
         let table = self.take_named().await?;
         let renamed = self.rename(table, "module").await?;
         self.load_flows().await?;
-        self.expect_exit(&["status"], 0).await?;
         self.named.push(renamed);
         self.configure()?;
         self.init(&[]).await?;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{LIMIT, broker, fails, good, newest, repair, run_cli, slot_free, sql_on, until_true};
 use waljet_testbed::{Rig, wait_for};
 
-use super::events;
+use super::{events, header};
 
 /// Sets up a relay for `public.outbox` and the outboxes of these tenants.
 pub(super) async fn with_tenants(source: &str, tenants: &[&str]) -> Result<Rig> {
@@ -161,65 +161,69 @@ async fn a_table_that_only_leaves_the_publication_still_stops_the_relay() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_renamed_table_is_read_with_its_ids_until_the_configuration_follows() -> Result<()> {
-    for source in ["wal", "poll"] {
-        let mut rig = with_tenants(source, &["a"]).await?;
-        let configure = |rig: &mut Rig, table: &str| {
-            rig.set_raw("outbox.tables", &format!("[{{ table = '{table}', columns = {{ id = 'seq' }} }}]"))
-        };
-        configure(&mut rig, "a.outbox")?;
-        restart(&mut rig).await?;
-        write(&rig, "a", &[1]).await?;
-        has(&rig, &[("a", &[1])]).await?;
-        until_true(&rig, "SELECT count(*) = 2 FROM waljet.covered_table").await?;
-        sql_on(&rig, "ALTER SCHEMA a RENAME TO b").await?;
-        write(&rig, "b", &[2]).await?;
-        write(&rig, "public", &[1]).await?;
-        has(&rig, &[("a", &[1]), ("b", &[2]), ("public", &[1])]).await?;
-        status_says(&rig, 0, "table a.outbox was renamed to b.outbox").await?;
-
-        // The old configuration neither creates the table again, nor keeps a relay from starting.
-        succeeds(&rig, &["init"]).await?;
-        restart(&mut rig).await?;
-        // A deployment runs init with the new configuration beside the old relay.
-        configure(&mut rig, "b.outbox")?;
-        succeeds(&rig, &["init"]).await?;
-        sql_on(&rig, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'waljet%'")
-            .await?;
-        write(&rig, "b", &[3]).await?;
-        has(&rig, &[("a", &[1]), ("b", &[2, 3]), ("public", &[1])]).await?;
-        restart(&mut rig).await?;
-        write(&rig, "b", &[4]).await?;
-        has(&rig, &[("a", &[1]), ("b", &[2, 3, 4]), ("public", &[1])]).await?;
-        let messages = events(&rig, 5).await?;
-        let ids = messages.iter().filter_map(|message| Some(message.headers.as_ref()?.get("Nats-Msg-Id")?.as_str()));
-        let ids = Vec::from_iter(ids.filter(|id| id.contains(".outbox")));
-        assert_eq!(ids, ["a.outbox:1", "a.outbox:2", "a.outbox:3", "b.outbox:4"], "{source}");
-    }
+async fn a_renamed_table_keeps_its_subjects_and_ids_until_the_configuration_follows() -> Result<()> {
+    let mut rig = with_tenants("wal", &["a"]).await?;
+    let configure = |rig: &mut Rig, table: &str| {
+        let settings = "subject = 'outbox.{schema}.own', columns = { id = 'seq' }";
+        rig.set_raw("outbox.tables", &format!("[{{ table = '{table}', {settings} }}]"))
+    };
+    configure(&mut rig, "a.outbox")?;
+    restart(&mut rig).await?;
+    write(&rig, "a", &[1]).await?;
+    sql_on(&rig, "ALTER SCHEMA a RENAME TO b").await?;
+    write(&rig, "b", &[2]).await?;
+    write(&rig, "public", &[1]).await?;
+    events(&rig, 3).await?;
+    // A deployment runs init with the new configuration beside the old relay.
+    configure(&mut rig, "b.outbox")?;
+    succeeds(&rig, &["init"]).await?;
+    write(&rig, "b", &[3]).await?;
+    events(&rig, 4).await?;
+    restart(&mut rig).await?;
+    write(&rig, "b", &[4]).await?;
+    let messages = events(&rig, 5).await?;
+    let own = messages.iter().filter(|message| message.subject.ends_with(".own"));
+    let own =
+        Vec::from_iter(own.map(|one| format!("{} {}", one.subject, header(one, "Nats-Msg-Id").unwrap_or_default())));
+    let expected = ["a.own a.outbox:1", "a.own a.outbox:2", "a.own a.outbox:3", "b.own b.outbox:4"];
+    assert_eq!(own, expected.map(|message| format!("outbox.{message}")));
     Ok(())
+}
+
+/// Returns a relay that reads `a.outbox` as `a.other`, and has stored an event of each of its tables.
+async fn with_renamed_table() -> Result<Rig> {
+    let rig = with_tenants("wal", &["a"]).await?;
+    write(&rig, "a", &[1]).await?;
+    until_true(&rig, "SELECT count(*) = 2 FROM waljet.covered_table").await?;
+    sql_on(&rig, "ALTER TABLE a.outbox RENAME TO other").await?;
+    write(&rig, "public", &[1]).await?;
+    wait_for("the relay to follow", LIMIT, async || rig.log().contains("a table was renamed")).await?;
+    until_passed(&rig, "public").await?;
+    Ok(rig)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_later_table_with_the_name_of_a_renamed_one_replaces_it() -> Result<()> {
-    for source in ["wal", "poll"] {
-        let rig = with_tenants(source, &["a"]).await?;
-        write(&rig, "a", &[1]).await?;
-        until_true(&rig, "SELECT count(*) = 2 FROM waljet.covered_table").await?;
-        sql_on(&rig, "ALTER TABLE a.outbox RENAME TO old").await?;
-        write(&rig, "public", &[1]).await?;
-        wait_for("the relay to follow", LIMIT, async || rig.log().contains("a table was renamed")).await?;
-        let create = "CREATE TABLE a.outbox (LIKE a.old INCLUDING ALL);
-            INSERT INTO a.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', '1', 'e', '2')";
-        sql_on(&rig, create).await?;
-        // This event would take the position past the row that no source returns.
-        write(&rig, "public", &[2]).await?;
-        status_says(&rig, 3, "a.outbox").await?;
-        publish(&rig, "a").await?;
-        succeeds(&rig, &["init"]).await?;
-        write(&rig, "a", &[3]).await?;
-        has(&rig, &[("a", &[1, 2, 3]), ("public", &[1, 2])]).await?;
-    }
-    Ok(())
+    let rig = with_renamed_table().await?;
+    let create = "CREATE TABLE a.outbox (LIKE a.other INCLUDING ALL);
+        INSERT INTO a.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', '1', 'e', '2')";
+    sql_on(&rig, create).await?;
+    // This event would take the position past the row that the slot does not send.
+    write(&rig, "public", &[2]).await?;
+    status_says(&rig, 3, "does not contain table a.outbox").await?;
+    publish(&rig, "a").await?;
+    write(&rig, "a", &[3]).await?;
+    has(&rig, &[("a", &[1, 2, 3]), ("public", &[1, 2])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renamed_table_that_is_replaced_under_its_new_name_stops_the_relay() -> Result<()> {
+    let rig = with_renamed_table().await?;
+    let replace = "ALTER TABLE a.other RENAME TO old; CREATE TABLE a.other (LIKE a.old INCLUDING ALL);
+        ALTER PUBLICATION waljet ADD TABLE a.other";
+    sql_on(&rig, replace).await?;
+    status_says(&rig, 3, "table a.outbox").await?;
+    rig.not_ready(LIMIT).await.map(drop)
 }
 
 /// Adds one table after another to a relay that began with one, and gives each answer.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, messages, newest, not_ready, not_ready_for, oldest, slot_free, sql_on, stored};
+use waljet_integration::{LIMIT, good, messages, newest, not_ready, not_ready_for, oldest, slot_free, sql_on, stored};
 use waljet_testbed::{Rig, connect, wait_for};
 
 /// Inserts events of these aggregates, one transaction each, into a table whose payload has this name.
@@ -132,6 +132,8 @@ async fn events_of_a_table_that_a_new_one_has_replaced_are_stored_and_what_is_wr
     sql_on(&rig, replace).await?;
     put(&rig, "outbox_old", "payload", &["archived"]).await?;
     put(&rig, "outbox", "payload", &["new"]).await?;
+    // The checkpoint still lists the old table, and the relay will continue from it.
+    good(&rig).await?;
     rig.start_relay()?;
     rig.ready().await?;
     put(&rig, "outbox", "payload", &["live"]).await?;

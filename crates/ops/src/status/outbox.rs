@@ -4,8 +4,8 @@
 use tokio::time::timeout;
 use waljet_fault::{Fault, counted};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, DeadLetterState, Scope};
+use waljet_postgres::Unread;
 use waljet_postgres::installation::coverage::lost_tables;
-use waljet_postgres::{RenamedTable, Unread};
 use waljet_relay::assemble::FaultSummary;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::{RelayOptions, coverage};
@@ -26,7 +26,7 @@ pub(super) async fn missing_columns(relay: &RelayOptions) -> Vec<Problem> {
     faults.into_iter().map(problem).collect()
 }
 
-/// Reports the configured tables that are left out or renamed, and those whose first rows the relay has yet to publish.
+/// Reports the configured tables that are left out, and those whose first rows the relay has yet to publish.
 pub(super) fn changed_tables(relay: &RelayOptions) -> Vec<Problem> {
     let changes = &relay.source.changes;
     let unread = coverage::faults(relay, changes).map(|(unread, Fault { message, code, advice: hint, .. })| {
@@ -49,12 +49,7 @@ pub(super) fn changed_tables(relay: &RelayOptions) -> Vec<Problem> {
         };
         Problem::new(SystemPart::Outbox, "", condition, "table waits", what).hint(hint)
     });
-    let renamed = relay.source.renamed.iter().map(|RenamedTable { configured, present, .. }| {
-        let what = format!("table {configured} was renamed to {present}, and the relay reads it under that name");
-        Problem::new(SystemPart::Outbox, "", Condition::Attention, "table renamed", what)
-            .hint(format!("set table = \"{present}\" in the configuration"))
-    });
-    unread.chain(pending).chain(renamed).collect()
+    unread.chain(pending).collect()
 }
 
 /// Reports the tables that were dropped before the relay had published their rows.

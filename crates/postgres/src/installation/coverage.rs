@@ -10,8 +10,7 @@
 //! | is listed, under any name | covered |
 //! | has the name of a listed one | covered: a migration has replaced it, or the database was restored from a dump |
 //! | is missing, and so is its recorded OID | [`Unread::Dropped`] |
-//! | is missing, and its recorded OID has another name | covered, and [read under that name](renamed_tables) |
-//! | is missing otherwise | a fault of the source |
+//! | is missing otherwise | left to the source, since it may have been renamed |
 //! | is new, and has no rows or a recorded decision | [`Pending`] |
 //! | is new otherwise | [`Unread`] |
 //!
@@ -27,7 +26,6 @@ mod identities;
 mod lost;
 mod records;
 mod removed;
-mod renamed;
 mod switch;
 
 use std::collections::{HashMap, HashSet};
@@ -46,7 +44,6 @@ pub(crate) use self::lost::{log_lost, record_lost_sql};
 pub(crate) use self::records::TABLE;
 use self::records::{CONTEXT, COVERED, FORMER, PATTERN, PENDING, Record, Stored, WAITING, as_owner, upsert};
 pub use self::removed::{DeletedRows, dropped_too_early};
-pub use self::renamed::renamed_tables;
 pub use self::switch::reject_switch;
 use super::earlier_rows::Recording;
 use super::patterns::{self, Candidate};
@@ -135,7 +132,7 @@ impl Coverage {
         let gone: HashSet<u32> = others.iter().copied().filter(|oid| !names.contains_key(oid)).collect();
         let (mut coverage, mut new) = (Self::default(), Vec::new());
         let forgets = !source.patterns.is_empty() && !stored.is_restored();
-        let named: HashSet<String> = source.named_tables().map(|name| source.configured_name(name).quoted()).collect();
+        let named: HashSet<String> = source.named_tables().map(TableName::quoted).collect();
         // Another process may have recorded a table that is newer than this one's search, so the catalog decides.
         let is_renamed = |record: &Record, name: &TableName| {
             let matches = source.patterns.all.iter().any(|pattern| pattern.table.name.matches(name));
@@ -153,7 +150,7 @@ impl Coverage {
         }
         let mut by_name: HashMap<&str, &Record> = records.iter().map(|record| (&*record.name, *record)).collect();
         for (index, (table, found)) in source.tables.iter().zip(found).enumerate() {
-            let named = by_name.remove(&*source.configured_name(&table.name).quoted());
+            let named = by_name.remove(&*table.name.quoted());
             let is_matched = source.patterns.matched.contains_key(&table.name);
             let at_position =
                 listed.get(index).filter(|oid| !is_matched && stored.records.is_empty() && gone.contains(*oid));

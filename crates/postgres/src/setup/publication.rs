@@ -21,8 +21,11 @@ use crate::error::{
     TABLE_MISSING,
 };
 use crate::options::{SourceOptions, SourceTable, TableName};
-use crate::setup::published_updates::SETTLED_XMIN;
 use crate::sql::{NO_JIT, SEPARATOR, quote_ident, quote_literal};
+
+/// SQL for the `xmin` that publication `p` has in a fingerprint. A [note](super::published_updates) can name an earlier one.
+pub(crate) const SETTLED_XMIN: &str = "coalesce(nullif(split_part(obj_description(p.oid, 'pg_publication'), \
+    concat('; xmin ', p.xmin, ' stands for '), 2), ''), p.xmin::text)";
 
 /// The state of one publication and one table in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,7 +81,7 @@ pub(crate) struct Membership {
 /// except by [`published_updates`](super::published_updates).
 /// `in_doubt` is true if one of them has an `xmax` that is not older than `s`, compared modulo 2^32. `OFFSET 0` keeps
 /// the planner from reading all entries of the publication for each table.
-fn select(version: u32, publication: &str, tables: &[TableName]) -> String {
+fn select<'a>(version: u32, publication: &str, tables: impl IntoIterator<Item = &'a TableName>) -> String {
     // Schemas, row filters and column lists exist since PostgreSQL 15.
     let (schemas, no_schema, filter, columns) = if version >= 150_000 {
         (
@@ -223,11 +226,13 @@ impl Published {
             names.push(TableName::new("", ""));
         }
         let context = format!("read publication {:?}", options.publication);
-        // The renamed tables then count as missing, so that the relay looks for its tables again.
-        if !options.renamed.is_empty() && control.holds(&context, "", &options.is_name_reused()).await? {
-            names.iter_mut().filter(|name| options.configured_name(name) != *name).for_each(|name| name.name.clear());
-        }
-        let rows = control.cached(&context, NO_JIT, &select(control.version, &options.publication, &names)).await?;
+        // No position may pass the rows of a later table with a configured name, so that table takes precedence.
+        let is_reused = || {
+            format!("EXISTS (SELECT FROM {} listed WHERE oid IS NOT NULL)", TableName::listed(options.renamed.keys()))
+        };
+        let follows_renames = !options.renamed.is_empty() && !control.holds(&context, "", &is_reused()).await?;
+        let present = names.iter().map(|name| if follows_renames { options.present_name(name) } else { name });
+        let rows = control.cached(&context, NO_JIT, &select(control.version, &options.publication, present)).await?;
         if rows.len() != names.len() {
             return Err(crate::error::protocol("it sent too few catalog rows"));
         }
@@ -246,7 +251,7 @@ impl Published {
             return Some(missing(&options.publication, &tables));
         }
         self.of(options).find_map(|(membership, SourceTable { name, .. })| match membership.kind {
-            None if options.patterns.matched.contains_key(name) || options.configured_name(name) != name => {
+            None if options.patterns.matched.contains_key(name) => {
                 Some(tables_changed(&format!("table {name} was dropped or renamed")))
             }
             _ => membership.fault(&options.publication, name),

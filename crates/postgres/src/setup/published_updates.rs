@@ -19,17 +19,15 @@ use waljet_fault::{Check, Fault, hint};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::options::SourceOptions;
-use crate::setup::publication::{Published, has_identity};
-use crate::setup::risks::REPLICA_IDENTITY;
+use crate::setup::publication::{Published, SETTLED_XMIN, has_identity};
 use crate::setup::slot_order;
 use crate::sql::{NO_JIT, array_literal, quote_ident, quote_literal};
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 
 const CONTEXT: &str = "change what the publication sends";
 
-/// SQL for the `xmin` that publication `p` has in a fingerprint.
-pub(crate) const SETTLED_XMIN: &str = "coalesce(nullif(split_part(obj_description(p.oid, 'pg_publication'), \
-    concat('; xmin ', p.xmin, ' stands for '), 2), ''), p.xmin::text)";
+/// The name of the check that PostgreSQL accepts updates of the published tables.
+pub const REPLICA_IDENTITY: &str = "replica identity";
 
 /// The first key of the advisory lock of [`announce`].
 const KNOWS_NOTES: i32 = i32::from_be_bytes(*b"wjup");

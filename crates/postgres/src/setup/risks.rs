@@ -10,10 +10,8 @@ use waljet_fault::{Check, Fault};
 use self::child_tables::ChildTables;
 use crate::options::SourceOptions;
 use crate::setup::managed::has_patroni;
+pub use crate::setup::published_updates::REPLICA_IDENTITY;
 use crate::setup::{polling, published_updates, slot};
-
-/// The name of the check that PostgreSQL accepts updates of the published tables.
-pub const REPLICA_IDENTITY: &str = "replica identity";
 
 /// What `init`, `check` and `status` report.
 #[derive(Debug, Default)]

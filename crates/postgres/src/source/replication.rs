@@ -21,6 +21,7 @@ pub(crate) mod publication_watch;
 mod reader;
 mod receive_buffer;
 pub(crate) mod relations;
+mod renames;
 mod savepoints;
 mod server_position;
 pub(crate) mod session;
@@ -28,7 +29,7 @@ mod slot_tracker;
 pub(crate) mod standby_names;
 pub(crate) mod state;
 pub(crate) mod status_guard;
-mod table_states;
+pub(crate) mod table_states;
 pub(crate) mod visibility;
 mod walsender;
 

@@ -13,6 +13,7 @@ use tokio_postgres::SimpleQueryRow;
 use tracing::{info, warn};
 use waljet_event::Lsn;
 use waljet_fault::{Fault, Hint};
+use waljet_pgoutput::Oid;
 use waljet_pipeline::TableLayout;
 
 use super::tree::InheritanceTree;
@@ -23,8 +24,7 @@ use crate::connect::wal_functions::WalFunctions;
 use crate::options::{PolledTable, SourceOptions, TableName};
 use crate::setup::findings::fault_of;
 use crate::setup::polling::{conditions, on_standby};
-use crate::source::finder::TableFinder;
-use crate::source::polling::following::Followed;
+use crate::source::finder::{FoundTables, TableFinder};
 use crate::source::replication::state::{PublicationState, SourceState};
 use crate::sql::quote_literal;
 
@@ -91,6 +91,16 @@ pub(super) struct PollingState {
     timeout: Duration,
     /// When `check_conditions` last ran to its end; `None` until the tables have passed it once.
     checked_at: Option<Instant>,
+}
+
+/// The tables of the last claim.
+#[derive(Debug)]
+pub(super) struct Followed {
+    pub(super) found: Arc<FoundTables>,
+    /// The tables whose first rows are not stored yet.
+    pub(super) new: Vec<Oid>,
+    /// The end of the round up to which those rows were sent.
+    pub(super) copied_to: Option<Lsn>,
 }
 
 /// How far the removal of commit numbers has got.

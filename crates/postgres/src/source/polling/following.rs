@@ -11,20 +11,9 @@ use waljet_pgoutput::Oid;
 use waljet_pipeline::poll::LeaseStore;
 use waljet_pipeline::tables::{TableSet, TableState};
 
-use super::database::PolledDatabase;
+use super::database::{Followed, PolledDatabase};
 use crate::options::{NewTable, SourceOptions, TableName};
-use crate::source::finder::FoundTables;
 use crate::sql::oid_array;
-
-/// The tables of the last claim.
-#[derive(Debug)]
-pub(super) struct Followed {
-    found: Arc<FoundTables>,
-    /// The tables whose first rows are not stored yet.
-    new: Vec<Oid>,
-    /// The end of the round up to which those rows were sent.
-    copied_to: Option<Lsn>,
-}
 
 impl PolledDatabase {
     /// Adopts the tables that can be read now. The caller has the lease, so no other relay begins a copy meanwhile.

@@ -50,6 +50,15 @@ impl PolledDatabase {
         Ok(())
     }
 
+    /// Like [`read_layouts`](Self::read_layouts), between two statements of a reader. Ends the reader if a migration has
+    /// replaced a table, since only a new connection finds the rest of the old one's rows.
+    async fn refresh_layouts(&self) -> Result<(), Fault> {
+        let oids = || Vec::from_iter(self.state().tables.iter().map(|open| open.layout.table));
+        let before = oids();
+        Box::pin(self.read_layouts()).await?;
+        if oids() == before { Ok(()) } else { Err(tables_changed()) }
+    }
+
     pub(super) fn trees(&self) -> Vec<InheritanceTree> {
         self.state().tables.iter().map(|table| table.tree.clone()).collect()
     }
@@ -137,7 +146,6 @@ impl Tables for PolledDatabase {
 
     async fn record(&self, history: History, after: &Round, when: RoundRecording) -> Result<Option<Round>, Fault> {
         self.state().is_continued = false;
-        let before = self.state().tables.clone();
         self.check_conditions().await?;
         Box::pin(self.stop_polling_replaced_tables()).await?;
         loop {
@@ -157,15 +165,10 @@ impl Tables for PolledDatabase {
             }
             // Try again only if the cause was a change of the partitions.
             let trees_before = self.trees();
-            Box::pin(self.read_layouts()).await?;
+            self.refresh_layouts().await?;
             if trees_before == self.trees() {
                 break;
             }
-        }
-        // A migration has replaced a table.
-        let oids = |tables: &[Arc<OpenTable>]| Vec::from_iter(tables.iter().map(|open| open.layout.table));
-        if oids(&before) != oids(&self.state().tables) {
-            return Err(tables_changed());
         }
         // The checks on the next connection determine which of these causes applies.
         let what = format!(
@@ -199,7 +202,7 @@ impl Tables for PolledDatabase {
             match self.finish(request, rows)? {
                 Some(rows) => return Ok(RowPage { layout: Some(table.layout.clone()), rows }),
                 // The columns have changed, so read them, and then the page, again.
-                None => self.read_layouts().await?,
+                None => self.refresh_layouts().await?,
             }
         }
         Ok(RowPage::default())

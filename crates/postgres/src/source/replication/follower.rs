@@ -10,9 +10,10 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use waljet_fault::Fault;
 use waljet_pipeline::error::TABLES_CHANGED;
-use waljet_pipeline::tables::{PublishedTable, TableSet};
+use waljet_pipeline::tables::{PublishedTable, TableSet, tables_changed};
 
 use super::relations::Relations;
+use super::renames;
 use super::state::InvisibleTransaction;
 use super::table_states::{continued, table_set};
 use super::visibility::VisibilityProbe;
@@ -126,7 +127,11 @@ impl TableFollower {
     }
 
     async fn adopt(&mut self, control: &ControlConnection, found: &FoundTables) -> Result<Option<String>, Fault> {
-        let source = &found.source;
+        let renamed = renames::find(control, (&self.tables, &self.options), &found.source).await?;
+        let source = &match renamed.is_empty() {
+            true => Arc::clone(&found.source),
+            false => Arc::new(SourceOptions { renamed, ..SourceOptions::clone(&found.source) }),
+        };
         let published = Published::read(control, source).await?;
         match published.fault(source).or_else(|| published.columns_fault(source)) {
             Some(fault) if fault.code == TABLES_CHANGED => return Err(fault),
@@ -137,7 +142,11 @@ impl TableFollower {
         let Some(tables) = continued(control, (&known, &self.options), (found, &published)).await? else {
             return Ok(None);
         };
-        self.relations = Relations::read(control, source).await?.with_mapped_names_of(&self.relations, source);
+        let relations = Relations::read(control, source).await?;
+        if !relations.has_oids(tables.iter().map(|table| table.oid)) {
+            return Err(tables_changed());
+        }
+        self.relations = relations.with_mapped_names_of(&self.relations, source);
         (self.options, self.tables) = (Arc::clone(source), tables);
         let (tables, relations) = (table_set(found, self.tables.clone()), self.relations.clone());
         self.adoptions.send_replace(Some(Arc::new(Adoption { tables, relations, answers: self.answers })));

@@ -49,6 +49,8 @@ pub(crate) struct Relations {
 struct OutboxRelation {
     /// The configured schema and name.
     name: String,
+    /// Its schema and name in the catalog, if the session has followed a rename.
+    renamed_to: Option<String>,
     /// An identity or `serial` column, if the table is partitioned.
     serial: Option<String>,
     /// The configured column with the event id.
@@ -144,6 +146,7 @@ impl Relations {
             ..OutboxRelation::named(table)
         }));
         for (relation, table) in tables.iter_mut().zip(&options.tables) {
+            relation.renamed_to = options.renamed.get(&table.name).map(ToString::to_string);
             // Another table under the same name is a new one.
             if let Some(oid) = options.patterns.matched.get(&table.name) {
                 if relation.oid != Some(*oid) {
@@ -204,6 +207,11 @@ impl Relations {
         Ok(None)
     }
 
+    /// Returns whether the first tables have these OIDs. A rename may have come between two reads of the catalog.
+    pub(crate) fn has_oids(&self, oids: impl Iterator<Item = Oid>) -> bool {
+        self.tables.iter().zip(oids).all(|(table, oid)| table.oid == Some(oid))
+    }
+
     /// Returns whether an outbox table is partitioned.
     pub(crate) fn has_partitions(&self) -> bool {
         self.tables.iter().any(|table| table.moves != Moves::Never)
@@ -246,7 +254,9 @@ impl Relations {
         // Whether the transaction was committed after the catalog was read.
         let is_newer = commit_lsn >= self.at;
         let by_oid = self.tables.iter().find(|table| table.oid == Some(relation.oid));
-        if let Some(table) = by_oid.filter(|table| is_newer && table.name != name) {
+        if let Some(table) =
+            by_oid.filter(|table| is_newer && *table.renamed_to.as_ref().unwrap_or(&table.name) != name)
+        {
             let changed = || tables_changed(&format!("table {} was renamed to {name}", table.name));
             return Err(if table.is_matched { changed() } else { renamed(&table.name, &name) });
         }

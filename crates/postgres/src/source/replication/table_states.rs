@@ -14,8 +14,7 @@ use waljet_pipeline::tables::{NO_TABLES, PublishedTable, TableSet, TableState};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::options::{SourceOptions, SourceTable, TableName};
-use crate::setup::publication::{Published, tables_of};
-use crate::setup::published_updates::SETTLED_XMIN;
+use crate::setup::publication::{Published, SETTLED_XMIN, tables_of};
 use crate::source::finder::FoundTables;
 use crate::sql::{quote_ident, quote_literal};
 
@@ -100,6 +99,20 @@ pub(super) async fn continued(
         }
     }
     Ok(Some(tables))
+}
+
+/// Returns whether a relay continues from the fingerprint in its checkpoint without a catch-up.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub async fn continues_from(stored: &str, found: &FoundTables) -> Result<bool, Fault> {
+    let Some(known) = covered_by(stored) else { return Ok(false) };
+    let control = found.source.connect.acquire().await?;
+    let published = Published::read(&control, &found.source).await?;
+    let tables = continued(&control, (&known, &found.source), (found, &published)).await?;
+    control.keep_open();
+    Ok(tables.is_some() && published.fault(&found.source).is_none())
 }
 
 /// Returns the transaction that has created a table and added it to the publication, if it has written no row before
