@@ -72,6 +72,7 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
         }
         match was_due {
             Ok(_) => last_logged_code = None,
+            Err(fault) if config.is_change_of_tables(&fault) => {}
             // The relay already reports an unreachable server, and the startup checks report an unusable journal.
             Err(fault) if !views.is_reading() || fault.code == JOURNAL || last_logged_code == Some(fault.code) => {}
             Err(fault) => {

@@ -13,12 +13,14 @@ use http::{HeaderMap, Uri};
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, Invocation};
 use waljet_jetstream::{NatsOptions, PublisherOptions, StreamOptions};
+use waljet_pipeline::error::TABLES_CHANGED;
 use waljet_pipeline::poll::PollOptions;
 use waljet_pipeline::restore::catch_up::InDoubt;
 use waljet_pipeline::{
     Columns, DeadLetterOptions, HeaderOptions, LabelOptions, MessageOptions, OutboxOptions, OutboxTable, ReplayWindow,
     RetryOptions, Route, WindowOptions,
 };
+use waljet_postgres::error::TABLE_MISSING;
 use waljet_postgres::time_zone::ColumnTypes;
 use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{ConnectOptions, SourceOptions, TableName};
@@ -154,6 +156,12 @@ impl RelayOptions {
     pub fn tables_may_change(&self) -> bool {
         self.checkpoint.store == CheckpointStore::Postgres
             && (self.outbox.configured().count() > 1 || self.outbox.has_patterns())
+    }
+
+    /// Returns whether a background task has only met a table that was just dropped or renamed. The task starts again
+    /// with the other tables, and the source reports a table that it cannot do without.
+    pub(crate) fn is_change_of_tables(&self, fault: &Fault) -> bool {
+        self.tables_may_change() && [TABLE_MISSING, TABLES_CHANGED].contains(&fault.code)
     }
 
     /// Returns where due timers are inserted: the outbox table that the client libraries write to, or else the first

@@ -125,6 +125,9 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
             Err(fault) => {
                 state.cleaner = None;
                 schedule.repeat();
+                if config.is_change_of_tables(&fault) {
+                    continue;
+                }
                 let fault = explain_foreign_key(fault);
                 // The relay's readiness already reports an outage.
                 if !fault.code.is_outage() {

@@ -173,3 +173,23 @@ async fn an_updated_row_of_a_replacing_migration_is_published_without_an_xid_col
     write(&rig, "a", &[3]).await?;
     has(&rig, &[("a", &[1, 2, 3])]).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_this_connection_has_copied_is_replaced_without_a_catch_up() -> Result<()> {
+    let mut rig = with_tenants("wal", &["a"]).await?;
+    stop(&mut rig).await?;
+    create(&rig, "b").await?;
+    publish(&rig, "b").await?;
+    configure(&mut rig, &["a", "b"])?;
+    start(&mut rig).await?;
+    write(&rig, "b", &[1]).await?;
+    until_true(&rig, "SELECT strpos(publication, 'b.outbox'::regclass::oid || ':') > 0 FROM waljet.checkpoint").await?;
+    let replace = "ALTER TABLE b.outbox RENAME TO old; CREATE TABLE b.outbox (LIKE b.old INCLUDING ALL);
+        ALTER PUBLICATION waljet ADD TABLE b.outbox";
+    sql_on(&rig, replace).await?;
+    write(&rig, "b", &[2]).await?;
+    has(&rig, &[("b", &[1, 2])]).await?;
+    until_passed(&rig, "b").await?;
+    ensure!(!rig.log().contains("publication-changed"), "{}", rig.log());
+    Ok(())
+}

@@ -155,8 +155,11 @@ impl Coverage {
             let at_position =
                 listed.get(index).filter(|oid| !is_matched && stored.records.is_empty() && gone.contains(*oid));
             let record = named.cloned().or_else(|| Some(Record::new(&table.name, *at_position?, COVERED)));
-            let is_replaced =
-                |record: &Record| !(is_matched && forgets) && record.state == COVERED && listed.contains(&record.oid);
+            let is_replaced = |record: &Record| {
+                // The checkpoint lists a new table a moment before its record says so.
+                let is_read = record.state == COVERED || record.pending().is_some();
+                !(is_matched && forgets) && is_read && listed.contains(&record.oid)
+            };
             let dropped = record.as_ref().filter(|record| gone.contains(&record.oid));
             let wanted = match found {
                 Some(Found { oid, .. }) if listed.contains(&oid) => Some(Record::of(source, &table.name, oid, COVERED)),

@@ -80,8 +80,9 @@ pub(super) async fn continued(
         source.changes.gone.contains(oid)
             || !matching.contains(oid) && before.patterns.matched.values().any(|matched| matched == oid)
     };
+    // A successor has the name of a table that the checkpoint covers, so no predecessor is in the middle of its copy.
     let replaced: Vec<_> = known.iter().filter(|(oid, _)| !read.contains(oid) && !has_left(oid)).collect();
-    if replaced.len() != successors.len() || replaced.iter().any(|(_, (_, state))| *state != TableState::COVERED) {
+    if replaced.len() != successors.len() {
         return Ok(None);
     }
     let mut migrations = Vec::new();
