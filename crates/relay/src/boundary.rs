@@ -46,7 +46,7 @@ const CLEANUP_ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: &StatusViews) -> Infallible {
     let Some(journal) = journal::table(config, Some(shared)) else { pending().await };
     let servers = ServerSurveyor { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
-    let mut last_logged_code = None;
+    let (mut last_logged_code, mut missing_since) = (None, None);
     let mut previous_state = None;
     let mut unchanged_rounds = 0_u64;
     let mut cleanup_progress = None;
@@ -72,7 +72,7 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
         }
         match was_due {
             Ok(_) => last_logged_code = None,
-            Err(fault) if config.is_change_of_tables(&fault) => {}
+            Err(fault) if config.is_change_of_tables(&fault, &mut missing_since) => {}
             // The relay already reports an unreachable server, and the startup checks report an unusable journal.
             Err(fault) if !views.is_reading() || fault.code == JOURNAL || last_logged_code == Some(fault.code) => {}
             Err(fault) => {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, Uri};
+use tokio::time::Instant;
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, Invocation};
 use waljet_jetstream::{NatsOptions, PublisherOptions, StreamOptions};
@@ -29,6 +30,9 @@ use crate::Call;
 
 /// Up to this number, messages name each table that matches a pattern.
 const MAX_LISTED_TABLES: usize = 5;
+
+/// How long the source may take to notice that a table was dropped.
+const TIME_TO_NOTICE_A_DROP: Duration = Duration::from_secs(10);
 
 /// Everything that a relay needs to know.
 #[derive(Clone, Debug)]
@@ -158,10 +162,12 @@ impl RelayOptions {
             && (self.outbox.configured().count() > 1 || self.outbox.has_patterns())
     }
 
-    /// Returns whether a background task has only met a table that was just dropped or renamed. The task starts again
-    /// with the other tables, and the source reports a table that it cannot do without.
-    pub(crate) fn is_change_of_tables(&self, fault: &Fault) -> bool {
-        self.tables_may_change() && [TABLE_MISSING, TABLES_CHANGED].contains(&fault.code)
+    /// Returns whether a background task may only have met a table that was dropped a moment ago. The task then starts again
+    /// with the other tables. `since` keeps the time of its first such fault, so that one that lasts is reported.
+    pub(crate) fn is_change_of_tables(&self, fault: &Fault, since: &mut Option<Instant>) -> bool {
+        self.tables_may_change()
+            && [TABLE_MISSING, TABLES_CHANGED].contains(&fault.code)
+            && since.get_or_insert_with(Instant::now).elapsed() < TIME_TO_NOTICE_A_DROP
     }
 
     /// Returns where due timers are inserted: the outbox table that the client libraries write to, or else the first

@@ -104,6 +104,7 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
     };
     let mut schedule = CleanupSchedule::new(config);
     let mut last_logged_code: Option<Code> = None;
+    let mut missing_since = None;
     loop {
         sleep(std::mem::replace(&mut state.pause, config.retention.interval)).await;
         // A checkpoint in JetStream is not rolled back when the database is restored, and only a relay that reads the
@@ -125,7 +126,7 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
             Err(fault) => {
                 state.cleaner = None;
                 schedule.repeat();
-                if config.is_change_of_tables(&fault) {
+                if config.is_change_of_tables(&fault, &mut missing_since) {
                     continue;
                 }
                 let fault = explain_foreign_key(fault);

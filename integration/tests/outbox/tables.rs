@@ -1,8 +1,10 @@
 //! Outbox tables that are added or dropped while the relay publishes others, and very many tables.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, broker, fails, good, newest, repair, run_cli, slot_free, sql_on, until_true};
-use waljet_testbed::{Rig, wait_for};
+use waljet_integration::{
+    LIMIT, broker, fails, good, newest, not_ready_for, repair, run_cli, slot_free, sql_on, until_true,
+};
+use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{events, header};
 
@@ -220,10 +222,44 @@ async fn a_later_table_with_the_name_of_a_renamed_one_replaces_it() -> Result<()
 async fn a_renamed_table_that_is_replaced_under_its_new_name_stops_the_relay() -> Result<()> {
     let rig = with_renamed_table().await?;
     let replace = "ALTER TABLE a.other RENAME TO old; CREATE TABLE a.other (LIKE a.old INCLUDING ALL);
-        ALTER PUBLICATION waljet ADD TABLE a.other";
+        ALTER PUBLICATION waljet ADD TABLE a.other;
+        INSERT INTO a.other (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 'e')";
     sql_on(&rig, replace).await?;
+    write(&rig, "public", &[2]).await?;
     status_says(&rig, 3, "table a.outbox").await?;
-    rig.not_ready(LIMIT).await.map(drop)
+    rig.not_ready(LIMIT).await?;
+    has(&rig, &[("a", &[1]), ("public", &[1])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rename_before_the_copy_of_a_new_table_stops_the_relay() -> Result<()> {
+    let mut rig = with_tenants("wal", &["a"]).await?;
+    create(&rig, "b").await?;
+    publish(&rig, "b").await?;
+    let writer = connect(&rig.postgres.url()).await?;
+    let insert = "INSERT INTO b.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('b', '1', 'e', '1')";
+    writer.batch_execute(&format!("BEGIN; {insert}")).await?;
+    configure(&mut rig, &["a", "b"])?;
+    restart(&mut rig).await?;
+    sql_on(&rig, "ALTER SCHEMA b RENAME TO c").await?;
+    writer.batch_execute("COMMIT").await?;
+    not_ready_for(&rig, "outbox-renamed").await?;
+    configure(&mut rig, &["a", "c"])?;
+    restart(&mut rig).await?;
+    has(&rig, &[("b", &[1])]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cleanup_that_cannot_find_a_renamed_table_says_so() -> Result<()> {
+    let mut rig = with_tenants("wal", &["a"]).await?;
+    rig.set("retention.mode", "delete")?;
+    rig.set("retention.keep", "0s")?;
+    rig.set("retention.interval", "500ms")?;
+    restart(&mut rig).await?;
+    sql_on(&rig, "ALTER SCHEMA a RENAME TO b").await?;
+    write(&rig, "b", &[1]).await?;
+    has(&rig, &[("b", &[1])]).await?;
+    status_says(&rig, 0, "the cleanup has failed").await
 }
 
 /// Adds one table after another to a relay that began with one, and gives each answer.

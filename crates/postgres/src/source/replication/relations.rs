@@ -260,6 +260,11 @@ impl Relations {
             let changed = || tables_changed(&format!("table {} was renamed to {name}", table.name));
             return Err(if table.is_matched { changed() } else { renamed(&table.name, &name) });
         }
+        // A successor under the new name is not configured, so no position may pass its rows.
+        let has_new_name = |table: &&OutboxRelation| by_oid.is_none() && table.renamed_to.as_ref() == Some(&name);
+        if let Some(table) = self.tables.iter().find(has_new_name).filter(|_| is_newer) {
+            return Err(renamed(&table.name, &name));
+        }
         let partition = || self.tables.iter().find(|table| table.partitions.contains(&relation.oid));
         let named = || self.tables.iter().find(|table| table.name == name && !table.is_dropped && !table.is_matched);
         let outbox_table = by_oid.or_else(partition).or_else(named);
