@@ -129,20 +129,23 @@ async fn the_last_rows_of_a_replaced_table_are_published_before_those_of_the_new
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_may_be_replaced_between_two_pages_of_a_round() -> Result<()> {
-    let mut rig = polled().await?;
-    rig.set_raw("window.max_events", "10")?;
-    rig.up().await?;
-    // The relay reads only a few pages ahead of the broker.
-    rig.nats.freeze().await?;
-    let large = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+    for further_tables in ["[]", "[{ table = 't_*.outbox' }]"] {
+        let mut rig = polled().await?;
+        rig.set_raw("window.max_events", "10")?;
+        rig.set_raw("outbox.tables", further_tables)?;
+        rig.up().await?;
+        // The relay reads only a few pages ahead of the broker.
+        rig.nats.freeze().await?;
+        let large = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
         SELECT 'order', '1', 'changed', to_jsonb(repeat('x', 100000)) FROM generate_series(1, 200)";
-    sql_on(&rig, large).await?;
-    wait_for_count(&rig, "waljet.round WHERE counts <> ''", 1).await?;
-    sql_on(&rig, "ALTER TABLE outbox RENAME TO old; CREATE TABLE outbox (LIKE old INCLUDING ALL)").await?;
-    rig.nats.thaw().await?;
-    done(&rig, &["init"]).await?;
-    stored(&rig, 200).await?;
-    ensure!(!rig.log().contains("poll-rows-changed"), "{}", rig.log());
+        sql_on(&rig, large).await?;
+        wait_for_count(&rig, "waljet.round WHERE counts <> ''", 1).await?;
+        sql_on(&rig, "ALTER TABLE outbox RENAME TO old; CREATE TABLE outbox (LIKE old INCLUDING ALL)").await?;
+        rig.nats.thaw().await?;
+        done(&rig, &["init"]).await?;
+        stored(&rig, 200).await?;
+        ensure!(!rig.log().contains("stopped at a gap"), "{}", rig.log());
+    }
     Ok(())
 }
 

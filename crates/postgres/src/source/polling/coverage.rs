@@ -109,7 +109,7 @@ impl PolledDatabase {
                 let code = if options.changes.is_pending(name) { PUBLICATION_CHANGED } else { POLL_START };
                 Some(format!("table {name} has rows, and the last relay did not poll it [{code}]"))
             }
-            None if self.has_rounds_of_dropped_tables(&change).await? => Some(format!(
+            None if self.has_rounds_of_dropped_tables(&change, &listed).await? => Some(format!(
                 "a table was dropped before its last rows were confirmed as stored [{PUBLICATION_CHANGED}]"
             )),
             None => None,
@@ -143,17 +143,14 @@ impl PolledDatabase {
     }
 
     /// Returns whether an unconfirmed round has rows of a dropped table. Without them, the other events of that round
-    /// would get other positions, so only a catch-up can tell which of them are stored.
-    async fn has_rounds_of_dropped_tables(&self, change: &TableChange<'_>) -> Result<bool, Fault> {
+    /// would get other positions, so only a catch-up can tell which of them are stored. `listed` has the tables that are
+    /// polled from now on, including replaced ones.
+    async fn has_rounds_of_dropped_tables(&self, change: &TableChange<'_>, listed: &[&str]) -> Result<bool, Fault> {
         let options = self.options();
         let mut oids: Vec<String> = options.changes.dropped.iter().map(|(_, oid)| oid.to_string()).collect();
         // A table that has matched a pattern is simply absent.
         if !options.patterns.is_empty() {
-            let is_polled = |oid: &str| {
-                change.wanted.contains(&oid)
-                    || change.stored.iter().skip_while(|one| **one != "0").any(|one| *one == oid)
-            };
-            oids.extend(change.stored.iter().filter(|oid| !is_polled(oid)).map(ToString::to_string));
+            oids.extend(change.stored.iter().filter(|oid| !listed.contains(oid)).map(ToString::to_string));
         }
         if oids.is_empty() {
             return Ok(false);
