@@ -90,7 +90,7 @@ pub(super) struct PollingState {
     /// The current `statement_timeout` for the tables.
     timeout: Duration,
     /// When `check_conditions` last ran to its end; `None` until the tables have passed it once.
-    checked_at: Option<Instant>,
+    pub(super) checked_at: Option<Instant>,
 }
 
 /// The tables of the last claim.

@@ -5,7 +5,9 @@
 //! reads the same rows, and notices if some are missing. Only the relay that holds the lease in `waljet.checkpoint` can
 //! record a round. The pipeline's polling loop drives all this through the trait `Tables`.
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use tokio::time::timeout;
 use tokio_postgres::SimpleQueryRow;
@@ -22,6 +24,7 @@ use super::tree::InheritanceTree;
 use crate::connect::row::{flag, parsed, text};
 use crate::connect::wal_functions::WalFunctions;
 use crate::error::{self, CONNECTION_LOST};
+use crate::options::TableName;
 use crate::sql::array_literal;
 
 impl PolledDatabase {
@@ -46,7 +49,15 @@ impl PolledDatabase {
             open.layout.outbox = Some(outbox.to_string());
             tables.push(Arc::new(open));
         }
-        self.state().tables = tables;
+        let known: HashMap<&TableName, Oid> = before.iter().map(|open| (&open.table.name, open.layout.table)).collect();
+        let is_successor =
+            |open: &Arc<OpenTable>| known.get(&open.table.name).is_some_and(|oid| *oid != open.layout.table);
+        let mut state = self.state();
+        // A successor gets its triggers from the `waljet init` that follows the migration, so that has a whole interval.
+        if tables.iter().any(is_successor) {
+            state.checked_at = state.checked_at.map(|_| Instant::now());
+        }
+        state.tables = tables;
         Ok(())
     }
 
